@@ -29,7 +29,8 @@ pub enum AlertKind {
     ClockOff,
     /// Some rows have timestamps in the future.
     TimesAhead,
-    /// Deleted data cannot be reclaimed, because the drive lacks the temporary space required.
+    /// The space used by deleted data cannot be reclaimed, because the drive lacks the temporary
+    /// space required.
     NoRoomToReclaim,
     /// A write to the disk hangs, or takes several times as long as on the other peers.
     DiskSlow,

@@ -32,8 +32,8 @@ pub fn preferred_leaders(
         let least = hosts.iter().copied().min_by_key(|host| (chosen.load(*host), *host));
         chosen.give(least);
     }
-    // Each chain lowers the sum of the squared loads, so the loop ends soon. The bound guards
-    // against a bug.
+    // Each chain of transfers lowers the sum of the squared loads, so the loop terminates quickly.
+    // The iteration limit only guards against a bug.
     for _ in 0..candidates.len() * candidates.len() {
         if !chosen.even_out(&candidates) {
             break;

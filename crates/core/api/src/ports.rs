@@ -5,7 +5,8 @@ use std::fmt;
 
 /// The name of the header.
 pub const HEADER: &str = "skein-ports";
-/// The path whose `OPTIONS` response has the header. It requires no authentication on either port.
+/// The path for which an `OPTIONS` request returns the `Skein-Ports` header. The request requires
+/// no authentication on either port.
 pub const PATH: &str = "/health/live";
 
 /// The purpose of an HTTP port.

@@ -5,8 +5,8 @@ use skein_model::{HostId, RaftGroupId, TxClock};
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
 
-/// The gap between the highest reported term and the term of a forced membership. It allows for
-/// elections known only to unreachable replicas.
+/// How far a forced recovery advances the Raft term beyond the highest term that any replica
+/// reported. The gap allows for elections known only to unreachable replicas.
 pub const TERM_GAP: u64 = 1000;
 
 /// The condition of a replica. If two conditions apply, the variant declared later takes

@@ -54,7 +54,8 @@ pub enum Health {
     Healthy,
     /// The peer is unreachable from the reporting peer.
     Down,
-    /// Several peers could not reach the peer, and it has not refuted the suspicion yet.
+    /// The peer is suspected of having failed: several other peers could not reach it, and it has
+    /// not yet refuted the suspicion.
     Suspected,
     /// Other peers have temporarily stopped contacting the peer.
     Avoided,

@@ -29,7 +29,8 @@ pub const KEYS_MAX: usize = 1 << 16;
 /// text.
 pub const REQUEST_BYTES_MAX: usize = ATLAS_BYTES_MAX + SCHEMA_BYTES_MAX;
 
-/// A command with an ID. It takes effect once, however often it is sent.
+/// A command with an ID for deduplication. The command takes effect only once, even if the request
+/// is sent several times.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Request {
     /// The request ID, chosen at random by the sender.
@@ -91,8 +92,8 @@ pub enum Command {
         /// The host.
         host: HostId,
     },
-    /// The supervisor reports the progress of cohorts. Steps that do not start from the current
-    /// state are ignored.
+    /// Advances moving cohorts to their next states, as decided by the supervisor. A step is
+    /// ignored if its cohort is no longer in the state on which the step was based.
     Advance {
         /// The Raft groups that have been initialised.
         opened: Vec<RaftGroupId>,
@@ -444,8 +445,8 @@ pub enum Refusal {
     /// The user key-value store has too many keys.
     #[error("the catalog has reached its limit of {KEYS_MAX} keys; delete some keys, or use a table")]
     TooManyKeys,
-    /// The request is too old for the catalog to determine whether it was already applied. *This*
-    /// attempt had no effect.
+    /// The request is too old for the catalog to determine whether an earlier attempt was applied.
+    /// The current attempt had no effect.
     #[error(
         "the request is too old to deduplicate: it was first sent at log entry {after}, but only \
          requests after entry {since} are tracked"

@@ -225,7 +225,8 @@ fn exclude(before: &CatalogState, record: &RecoveryRecord) -> CatalogState {
     state.geo.roll_back();
     for (store, host) in &record.excluded {
         state.excluded.insert(*store, *host);
-        // The host may have joined with a new directory in the meantime.
+        // Remove the host only if it still uses the excluded directory. It may have rejoined with a
+        // new directory in the meantime.
         if state.members.get(host) == Some(store) {
             state.members.remove(host);
             state.peer_keys.bar(*host);
@@ -314,8 +315,8 @@ fn put_schema(
     }
     before.geo.check_schema(&schema).map_err(|detail| Refusal::BadSchema { detail })?;
     let mut state = before.clone();
-    // Increment even if the text is unchanged, so that every successful request returns a new
-    // version.
+    // Increment the schema version even if the text is unchanged, so that every successful request
+    // returns a new version.
     state.schema_version += 1;
     Arc::make_mut(&mut state.table_names).follow(&before.schema, &schema, now);
     use_schema(&mut state, schema);
@@ -417,10 +418,10 @@ fn forget(before: &CatalogState, host: HostId) -> Result<Option<CatalogState>, R
         // separately.
         let kept = (position == 0).then(|| [kept_by(one), kept_by(other)]);
         if cohort.target().contains(&host) {
-            // The cohort includes this host, and cannot settle until the host has a directory
-            // again. The host can therefore be forgotten if the remaining hosts form a majority in
-            // every state of the move. The move itself may need this host, but a lost directory is
-            // of no use to it.
+            // The host is in the cohort's target, so the cohort cannot settle until the host has a
+            // directory again. Allow the host to be forgotten if the remaining hosts form a
+            // majority in every state of the move. Even if the move needs this host in order to
+            // finish, keeping the lost directory registered would not help.
             let stay = |ends: [&BTreeSet<HostId>; 2]| ends.iter().all(|voters| decide(voters, &left));
             if !(stay([one, other]) && kept.is_none_or(|[one, other]| stay([&one, &other]))) {
                 return Err(Refusal::LastCopies { host, cohort: position });

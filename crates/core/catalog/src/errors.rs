@@ -36,8 +36,8 @@ pub enum CatalogError {
         /// The reason.
         why: String,
     },
-    /// A cell with this ID exists, or may exist, and this peer does not belong to it, so the peer
-    /// does not bootstrap one. Nothing changed.
+    /// This peer will not bootstrap a cell, because a cell with the same ID exists, or may exist,
+    /// and this peer is not a member of it. Nothing changed.
     #[error("this peer will not create a cell, because a cell with the same ID may exist: {why}")]
     NotAdmitted {
         /// The evidence that the cell already exists.
@@ -84,7 +84,8 @@ pub enum OpenCatalogError {
     /// The catalog's Raft group could not be opened.
     #[error("open the catalog's replica")]
     Group(#[from] GroupError),
-    /// The log and the file belong to different bootstraps. One of them was copied from elsewhere.
+    /// The catalog's log and its file have different bootstrap IDs, which means that one of them
+    /// was copied from elsewhere.
     #[error(transparent)]
     TwoBootstraps(#[from] TwoBootstraps),
 }

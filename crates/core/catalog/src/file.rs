@@ -89,7 +89,7 @@ pub(crate) fn remove_intent(disk: &dyn Disk) -> Result<(), FileError> {
 }
 
 pub(crate) fn encode<T: Serialize>(value: &T) -> Vec<u8> {
-    // Fails only for types whose length postcard cannot compute, and there are none here.
+    // Encoding cannot fail, because postcard can compute the length of every type used here.
     postcard::to_stdvec(value).unwrap_or_default()
 }
 

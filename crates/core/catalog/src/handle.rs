@@ -428,8 +428,9 @@ impl Catalog {
         }
     }
 
-    /// The version and log position of [`Catalog::copy`]. `None` while the only replica is
-    /// replaying its log after startup, because an earlier copy would be more up to date.
+    /// The version and log position of the data that [`Catalog::copy`] would return. Returns `None`
+    /// while the catalog's only replica is replaying its log after startup, because a copy taken
+    /// now would be staler than one taken before the restart.
     pub fn copy_position(&self) -> Option<(u64, u64)> {
         let (known, machine) = (self.inner.known.state().version, &self.inner.machine);
         if !self.is_only_replica() {
@@ -444,7 +445,7 @@ impl Catalog {
         self.inner.group()
     }
 
-    /// Replaces this peer's replica by an empty one with a new ID.
+    /// Replaces this peer's replica with an empty replica that has a new ID.
     ///
     /// # Errors
     ///

@@ -90,8 +90,8 @@ impl Known {
             tracing::warn!(%error, "cannot save the catalog received from other peers; retrying");
         }
         Ok(self.newest.send_if_modified(|newest| {
-            // Compared again under the lock, because another state may have arrived while this one
-            // was saved.
+            // Compare the versions again under the lock, because a newer state may have arrived
+            // while this one was being saved.
             let newer = newest.version < state.version
                 && newest.bootstrap_id.is_none_or(|ours| state.bootstrap_id == Some(ours));
             if newer {

@@ -185,7 +185,7 @@ pub(crate) struct Malformed(String);
 
 /// Encodes a [`CatalogCall`] or a [`CatalogReply`].
 pub(crate) fn encode<T: Serialize>(message: &T) -> Bytes {
-    // Fails only for types whose length postcard cannot compute, and there are none here.
+    // Encoding cannot fail, because postcard can compute the length of every type used here.
     postcard::to_extend(message, vec![VERSION]).unwrap_or_default().into()
 }
 

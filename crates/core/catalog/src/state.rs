@@ -180,7 +180,8 @@ impl CatalogState {
 
     /// This cell's current and former sites.
     pub fn home(&self) -> Home {
-        // The name of a cell in a backup ends with its bootstrap ID.
+        // Extract the original cell's site ID from the cell name in the backup, which ends with
+        // that cell's bootstrap ID.
         let former = self.backups.restored.as_ref().and_then(|restored| {
             let site = u64::from_str_radix(restored.from.rsplit('-').next()?, 16).ok()?;
             Some((SiteId(site), restored.at))

@@ -85,7 +85,7 @@ impl Observed {
     }
 }
 
-/// The next command for the catalog. `None` if there is no progress.
+/// Returns the next command to apply to the catalog, or `None` if nothing is ready to advance.
 ///
 /// A move begins (issuing → moving) when a majority of *every* cohort uses a catalog that includes
 /// the move, so that any peer knows where else to look for a row. It ends (moving → settled) when
@@ -137,7 +137,7 @@ pub fn next_command(state: &CatalogState, observed: &Observed) -> Option<Command
     (!idle).then_some(Command::Advance { opened, steps })
 }
 
-/// The next step of a resharding. `None` if there is no progress.
+/// Returns the next step of a resharding, or `None` if the resharding cannot advance yet.
 ///
 /// Rows begin to move when a majority of every old and new cohort uses a catalog that includes the
 /// resharding.

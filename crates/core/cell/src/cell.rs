@@ -237,7 +237,8 @@ impl Cell {
         if in_memory && at.is_some() {
             return Err(RequestError::MemoryTable { table });
         }
-        // The fast path for reads on the leader itself: no message and no copy.
+        // Fast path: if this peer is the leader, read from the local replica without sending a
+        // message or copying data.
         if let Some(cohort) = routes.local(slice_index) {
             let read = match in_memory {
                 true => Box::pin(cohort.read_in_memory(router.memory_tables(), table, &key, deadline)).await,

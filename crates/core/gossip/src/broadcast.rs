@@ -52,8 +52,9 @@ use wanted::{Want, Wanted};
 pub const PAYLOAD_BYTES_MAX: usize = 64 << 10;
 
 /// The amount by which this peer increases its incarnation after an attacker has forged broadcasts
-/// with its future sequence numbers. To other peers, the increase looks like a restart.
-/// Incarnations derived from microsecond timestamps stay below this value until the year 2112.
+/// using sequence numbers that this peer has not yet reached. To other peers, the increase looks
+/// like a restart. Incarnations derived from microsecond timestamps stay below this value until the
+/// year 2112.
 const NEXT_RUN: u64 = 1 << 52;
 
 /// Once this many announcements are queued, they are flushed without waiting for
@@ -152,7 +153,7 @@ pub enum BroadcastEvent {
         /// The sender's link.
         link: Link,
     },
-    /// A neighbour that the broadcast was not forwarded to has now requested it from this peer.
+    /// A neighbour has requested a broadcast that this peer had not forwarded to it.
     Grafted {
         /// The broadcast ID.
         id: MessageId,
@@ -444,7 +445,8 @@ impl Broadcast {
         self.ask(asks, cx);
     }
 
-    /// Sends each request as a pull if its flag is set, or otherwise as a graft.
+    /// Sends the requests in `asks`. A request whose flag is `true` is sent as a pull, which leaves
+    /// the tree unchanged. The others are sent as grafts.
     fn ask(&mut self, mut asks: Vec<(Link, bool, Short)>, cx: &mut Cx<'_>) {
         asks.sort_unstable();
         for group in asks.chunk_by(|one, next| (one.0, one.1) == (next.0, next.1)) {

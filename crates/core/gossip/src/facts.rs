@@ -311,8 +311,9 @@ impl Facts {
         }
     }
 
-    /// Drops all other peers' facts. After a long partition, these may include departed peers whose
-    /// tombstones have expired elsewhere.
+    /// Drops all facts about other peers. After a long partition, some of these facts may describe
+    /// departed peers whose tombstones have expired elsewhere, so spreading the facts would
+    /// resurrect those peers.
     fn forget_others(&mut self) {
         let others: Vec<HostId> = self.hosts().filter(|host| *host != self.me).collect();
         for host in others {

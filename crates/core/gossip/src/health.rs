@@ -344,8 +344,8 @@ impl Health {
         if item.number <= case.number {
             return Err(Refused::Stale);
         }
-        // Always adopt the number. Otherwise peers would disagree about which accusations are still
-        // valid.
+        // Always adopt the refutation number. Otherwise peers would disagree about which
+        // accusations are still valid.
         case.number = item.number;
         case.touched = now;
         if case.state != State::Healthy {

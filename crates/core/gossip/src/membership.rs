@@ -350,8 +350,8 @@ impl Membership {
                 self.counters.lost += 1;
                 self.mourn(link, Down::Lost, step);
             }
-            // A connection without a link is closed when its exchange is over; this does not
-            // indicate a failure.
+            // Ignore a closed connection to a non-neighbour. Such connections are routinely closed
+            // once their exchange is complete.
             None if why == Unreachable::Lost => {}
             None => self.dial_failed(addr, why),
         }
@@ -432,8 +432,8 @@ impl Membership {
 
     /// Adds a neighbour and reports the new link.
     fn bring_up(&mut self, peer: Peer, step: &mut Step<'_>) -> Option<Link> {
-        // A walk can name any peer at any address. A second link to a known ID or address, or one
-        // to this peer itself, is rejected.
+        // Reject a link to this peer itself, or to an ID or address that already has a link. The
+        // check is needed because a walk message can contain any ID and address.
         let same = |other: Peer| other.id == peer.id || other.addr == peer.addr;
         if same(step.me) || self.links.iter().any(|(_, neighbour)| same(neighbour.peer)) {
             return None;

@@ -30,7 +30,7 @@ pub struct QueueId(pub u32);
 /// An app's declared handlers and settings.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Manifest {
-    /// The table in which the key passed to a call identifies a row.
+    /// The handler's table. The key passed to a call identifies a row in this table.
     pub table: Option<String>,
     /// The handlers by name.
     pub handlers: BTreeMap<String, Handler>,

@@ -28,7 +28,8 @@ impl Backoff {
         self.next
     }
 
-    /// The delay after this many consecutive failures, for a caller that counts them itself.
+    /// Returns the delay after the given number of consecutive failures. Use this method if the
+    /// caller keeps its own failure count.
     pub fn after(&self, failures: u32) -> Duration {
         self.first.saturating_mul(1 << failures.saturating_sub(1).min(20)).min(self.longest)
     }

@@ -96,7 +96,7 @@ id!(
 );
 
 impl SiteId {
-    /// A placeholder for the cell's site ID at the time a version was written.
+    /// A placeholder that stands for whichever site ID the cell had when the version was written.
     pub const UNKNOWN: SiteId = SiteId(0);
 }
 

@@ -200,9 +200,9 @@ impl Permit {
         true
     }
 
-    /// Whether a response of this size may exceed the budget. It may if it is for an administrator,
-    /// needs at least a quarter of the budget, or is large and would fit if other users were not
-    /// holding memory.
+    /// Whether a response of this size may exceed the budget. This is allowed if the response is
+    /// for an administrator, if it needs at least a quarter of the budget, or if it is large and
+    /// would fit without the memory held by other users.
     fn may_overdraw(&self, bytes: usize) -> bool {
         let limit = self.budget.limit();
         let is_crowded_out = self.budget.share.as_ref().is_some_and(|share| {

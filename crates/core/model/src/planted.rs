@@ -64,8 +64,8 @@ named! {
         /// A replication link saves its watermark before it has stored the rows that the watermark
         /// covers.
         EarlyWatermark = "early-watermark",
-        /// Tombstones are removed, and replication continues, although another cell has not seen
-        /// them.
+        /// Tombstones are removed before another cell has received them, and replication continues
+        /// regardless.
         EarlyTombstone = "early-tombstone",
         /// A cell does not notice that it has lost writes which it has sent to another cell.
         UnnoticedRollback = "unnoticed-rollback",

@@ -28,8 +28,8 @@ named! {
         Replayed = "a version was applied a second time",
         /// A read of the latest version used a timestamp just before an undecided write.
         ReadBefore = "a read used a timestamp just before an undecided write",
-        /// A read of the latest version waited for an undecided write, because a scan may have
-        /// returned it.
+        /// A read of the latest version waited for an undecided write, because a scan may already
+        /// have returned the written value.
         ReadWaited = "a read waited for an undecided write that a scan may have returned",
         /// A source cohort's change log overflowed while its rows were being copied.
         ChangeLogLost = "an old cohort's change log overflowed",

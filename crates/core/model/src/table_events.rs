@@ -115,7 +115,8 @@ impl Marker {
     }
 }
 
-/// The table events that are still relevant. Recording events is idempotent and order-independent.
+/// A table's state, which consists of the table events that are still relevant. Recording events is
+/// idempotent and order-independent.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct TableState {
     /// The timestamp of the latest event of each kind, or zero if there has been none.

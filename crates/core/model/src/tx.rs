@@ -108,9 +108,9 @@ pub enum Expect {
     Live,
     /// The row has no value.
     Absent,
-    /// The row has a value, and its version is one of these.
+    /// The row has a value, and its version is one of the listed timestamps.
     VersionIn(Vec<TxClock>),
-    /// The row has no value, or its version is none of these.
+    /// The row has no value, or its version is not among the listed timestamps.
     VersionNotIn(Vec<TxClock>),
     /// The row's latest version, value or tombstone, is at or before this timestamp.
     NotAfter(TxClock),

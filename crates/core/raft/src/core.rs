@@ -53,9 +53,10 @@ pub(crate) enum Message {
     /// follower will not vote for another replica for one lease period after the leader sent
     /// `stamp`.
     AppendAccepted { term: u64, stamp: u64, end: u64, received: u64 },
-    /// The entry before `at` is missing in the follower's log, or differs from the leader's. The
-    /// leader continues from `end`. When sent by a leader, this message means that the follower had
-    /// previously persisted every entry before `at`.
+    /// The entry before `at` is missing from the follower's log, or differs from the leader's, so
+    /// the leader should resend from `end`. A leader also sends this message, to make a follower
+    /// check for data loss; it then means that the follower had previously persisted every entry
+    /// before `at`.
     AppendRejected { term: u64, at: u64, end: u64 },
     /// A candidate whose log ends with `last` requests a vote in `term`. If `pre` is set, this is a
     /// pre-vote.

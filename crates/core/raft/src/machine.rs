@@ -99,7 +99,8 @@ pub trait Machine: Send + Sync + 'static {
         std::future::ready(())
     }
 
-    /// The position that would survive a crash now; 0 if nothing would.
+    /// The applied log position that would be recovered after a crash, or 0 if nothing is durable
+    /// yet.
     fn durable_position(&self) -> u64;
 
     /// Any corruption that the state machine has detected outside a call. Corruption stops the

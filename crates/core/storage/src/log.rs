@@ -231,8 +231,8 @@ impl Log {
         groups.values().filter(|group| group.lock().counted).map(|group| group.id).collect()
     }
 
-    /// Checks that the log accepts appends. An error gives the reason that it has stopped
-    /// permanently.
+    /// Checks that the log accepts appends. If the log has stopped permanently, returns an error
+    /// that describes the cause.
     pub fn health(&self) -> Result<(), LogError> {
         self.handle.shared.check()
     }

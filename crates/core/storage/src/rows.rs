@@ -300,8 +300,8 @@ impl Rows {
         until: TxClock,
         max: usize,
     ) -> Result<Vec<ExpiredRow>, RowsError> {
-        // Most stores have no expiring values, so avoid the range read, which sorts the write
-        // buffer.
+        // Return early if the store has no expiring values, as is usually the case. This avoids a
+        // range read, which would sort the write buffer.
         if !self.inner.ends.swap(false, Ordering::AcqRel) {
             return Ok(Vec::new());
         }

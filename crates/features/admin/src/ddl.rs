@@ -143,7 +143,8 @@ impl Tables {
     /// Finds an ID for a new table.
     async fn unused_table_id(&self, used: &TableIds, deadline: Instant) -> Result<TableId, TableError> {
         let mut from = TableId(0);
-        // The step size grows, because users without a schema may have used many consecutive IDs.
+        // Double the step after each ID that has rows, because clients that address tables by ID,
+        // without a schema, may have used many consecutive IDs.
         for step in 0..u64::BITS {
             let id = used.unused_from(from).ok_or(TableError::NoId)?;
             if !self.has_versions(id, deadline).await? {

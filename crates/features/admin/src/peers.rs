@@ -13,7 +13,8 @@ use skein_server::http::reply::{JSON, whole};
 /// Makes a peer transfer its leaderships, or allows it to lead again. Returns immediately;
 /// `/admin/status` shows the progress.
 pub(crate) async fn drain(view: &View<'_>, query: Option<&str>, on: bool) -> HttpResult {
-    // Ignoring a typo such as `hots=0xB` would drain this peer instead of the intended peer.
+    // The dispatcher has already rejected unknown parameters, so a typo such as `hots=0xB` cannot
+    // drain this peer instead of the intended peer.
     let host = relay::host_or_own(view, parameter(query, "host"))?;
     relay::ask::<()>(view, host, PeerRequest::Drain(on)).await?;
     Ok(whole(JSON, format!("{{\"host\":\"{host}\",\"draining\":{on}}}\n")))

@@ -22,14 +22,16 @@ use tokio::time::{Instant, timeout_at};
 
 /// The number of tables checked for rows concurrently.
 const SIDE_BY_SIDE: usize = 8;
-/// The check stops after it has found this many tables with rows.
+/// The maximum number of non-empty tables to report when a new schema omits them. The search stops
+/// at this limit.
 const NAMED_MAX: usize = 10;
 /// The maximum number of attempts when other clients change the schema concurrently.
 const TRIES: u32 = 5;
 /// How long a schema change waits for new indexes to build, so that indexes on small tables are
 /// ready when it returns.
 const BUILT_WITHIN: Duration = Duration::from_secs(1);
-/// Paths under which a PUT replaces the schema unchecked, as the reference implementation does.
+/// The path prefix under which a PUT replaces the schema without checking for omitted tables, as
+/// TreodeDB does.
 const UNGUARDED: &str = "/admin/treode/";
 
 pub(crate) fn get(view: &View<'_>, headers: &RequestHeaders<'_>) -> HttpResult {

@@ -77,7 +77,8 @@ pub(crate) async fn list(view: &View<'_>, only: Option<TableId>, query: Option<&
             Ok(Err(_)) | Err(_) => break,
         }
     }
-    // Remnants of a purged table stay on disk until the next compaction.
+    // Check whether the table was purged, because remnants of a purged table stay on disk until the
+    // next compaction.
     let is_purged =
         |line: &TableLine| line.name.is_none() && line.rows == Some(0) && purged.contains(&line.id);
     match only {

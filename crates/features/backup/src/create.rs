@@ -1,7 +1,7 @@
 //! Writes full and incremental backups, each at a consistent cut.
 //!
-//! A backup stores checkpoints in the target. The next job completes an interrupted backup at its
-//! original cut, and then adds an increment.
+//! A running backup stores checkpoints in the target. If the backup is interrupted, the next job
+//! completes it at its original cut (snapshot timestamp), and then adds an incremental backup.
 
 use crate::manifest::{Attempts, Segment};
 use crate::source::{Cut, Page, Request, Response, Source, SourceError};
@@ -60,7 +60,8 @@ impl Job<'_> {
         let done = loop {
             match tokio::time::timeout(PIN_LASTS / 6, &mut work).await {
                 Ok(done) => break done,
-                // If the pin expires too early, the job detects the missing history.
+                // Renew the history pin. A failure can be ignored: if the pin expires too early,
+                // the job detects the missing history.
                 Err(_) => _ = pin(PIN_LASTS).await,
             }
         };
@@ -285,7 +286,8 @@ impl Job<'_> {
                 saved = saved.map(|saved| TableBackup { dropped: Some(dropped), ..saved });
             }
             if saved == Err(SourceError::Gone.into()) {
-                // Tombstones may have been purged, so only a copy of the whole table is correct.
+                // The required history is no longer retained, so an incremental copy could miss
+                // deletions. Copy the whole table instead.
                 saved = runs.add(*table, latest).await.inspect(|_| without_history += 1);
             }
             match saved {

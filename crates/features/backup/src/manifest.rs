@@ -38,8 +38,8 @@ skein_model::named! {
     Coverage {
         /// Any point in time since the parent backup.
         Exact = "exact",
-        /// The rows at any point since the parent backup, but the schema changed at an unknown
-        /// time.
+        /// Rows can be restored to any point since the parent backup, but the schema changed at an
+        /// unknown time in that period.
         Rows = "rows",
         /// Only the backup's end timestamp.
         End = "end",

@@ -127,7 +127,8 @@ async fn fill(
         None => prepare(&options, snapshot, shape, task).await?,
     };
     progress(checkpoint.rows);
-    // The engine loads one keyspace after the other, so the history takes a second pass.
+    // The storage engine loads one keyspace at a time, so the newest row versions are loaded in a
+    // first pass and their history in a second pass.
     let tables = snapshot.tables();
     let heads = tables
         .iter()

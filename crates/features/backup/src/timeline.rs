@@ -110,7 +110,8 @@ impl Timeline {
         let covers =
             |id: &BackupId| id.until == at || id.coverage != Coverage::End && id.since <= at && at < id.until;
         let candidates = self.in_use().into_iter().filter(|id| covers(id) && self.is_complete(id));
-        // The backup that ends closest to the timestamp has the most accurate schema.
+        // Choose the backup that ends closest to the requested timestamp, because its schema is the
+        // best match for that timestamp.
         candidates.min_by_key(|id| (id.until, std::cmp::Reverse(id.kind))).ok_or_else(|| {
             let spans = self.spans();
             let before = spans.iter().map(|span| span.1).rfind(|last| *last < at);

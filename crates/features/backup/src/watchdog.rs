@@ -148,7 +148,8 @@ impl Job for WatchBackups {
     const NAME: &str = "watch-backups";
 
     async fn step(&mut self, cell: &Cell, report: &JobReport) -> JobResult {
-        // Reports that cannot be refreshed become stale, which also raises the alert.
+        // A failed refresh can be ignored: the reports then become stale, which also raises the
+        // alert.
         self.0.refresh(cell).await.unwrap_or_else(|error| report.error(error));
         let (targets, state) = (self.0.list(cell), cell.state());
         let alerts = |detail: fn(&BackupStatus) -> Option<String>| {

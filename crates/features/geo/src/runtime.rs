@@ -183,8 +183,8 @@ impl Geo {
         let command = Command::Geo { group: name.to_owned(), change };
         match self.user() {
             Some(_) => self.change_catalog(command, deadline).await?,
-            // Links do not wait for the change to reach the other peers, because a peer may be
-            // down.
+            // Without a user, the change comes from a replication link. Do not wait for it to reach
+            // the other peers, because a peer that is down would delay the link.
             None => self.catalog().change(command, deadline).await?,
         };
         Ok(self.refresh(deadline).await?)

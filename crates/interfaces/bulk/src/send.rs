@@ -26,8 +26,8 @@ use tokio::task::JoinSet;
 /// import's memory use.
 const WAITING_PER_LANE: usize = 2;
 
-/// After an outage of at least this duration, the server may have been restored to an older state.
-/// A shorter outage leaves no time for a restart.
+/// The minimum outage after which the server may have been restored to an older state. The server
+/// cannot restart in less time than this.
 const OUTAGE: Duration = Duration::from_millis(50);
 
 /// Configuration shared by all lanes.

@@ -27,9 +27,11 @@ pub(crate) struct HttpResponse {
 /// How the client must react to a response.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Verdict {
-    /// The response is conclusive. For a write, it also covers earlier attempts with the same ID.
+    /// The response is conclusive. For a write, it also determines the outcome of earlier attempts
+    /// with the same transaction ID.
     Settled,
-    /// Every peer would return the same response. It implies nothing about earlier attempts.
+    /// Every peer would return the same response, but the response does not show whether an earlier
+    /// attempt was applied.
     Final,
     /// The request was not executed, and may succeed later or on another peer. Contains the retry
     /// delay, if the peer requested one.

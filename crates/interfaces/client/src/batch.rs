@@ -103,7 +103,8 @@ impl Batch {
         self
     }
 
-    /// Whether the batch has a timestamp or an ID, which are meaningless in another cell.
+    /// Whether the batch is tied to one cell, because it has a condition timestamp or a transaction
+    /// ID. Neither is meaningful in another cell.
     pub(crate) fn belongs_to_a_cell(&self) -> bool {
         self.condition.is_some() || self.id.is_some()
     }

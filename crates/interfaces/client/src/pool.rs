@@ -182,8 +182,8 @@ impl Pool {
     fn with<T>(&self, address: &str, change: impl FnOnce(&mut EndpointPool) -> T) -> T {
         let mut endpoints = self.endpoints();
         if !endpoints.contains_key(address) && DOORS_MAX <= endpoints.len() {
-            // No real cell has this many addresses. If a peer reports bogus addresses, the worst
-            // case is that valid connections are evicted.
+            // Evict an address to keep the pool bounded. No real cell reaches the limit, and a peer
+            // that reports bogus addresses can at worst cause valid connections to be evicted.
             endpoints.pop_first();
         }
         change(endpoints.entry(address.into()).or_default())

@@ -133,7 +133,8 @@ impl Inner {
                     // The peer rejected the write, but an earlier attempt may have been applied.
                     Weighed::Final(response) if progress.ambiguous && request.write.is_some() => {
                         progress.last = response.refused().to_string();
-                        // The status query is a separate request and needs its own permit.
+                        // Release the concurrency permit, because the status query is a separate
+                        // request that must acquire its own permit.
                         drop(permit);
                         return self.settle(request, response, progress).await;
                     }
@@ -234,8 +235,8 @@ impl Inner {
         progress: Progress,
     ) -> Result<HttpResponse, Error> {
         let Some(id) = &request.write else { return Ok(refusal) };
-        // A different cell would record the transaction as aborted, even if it committed in this
-        // cell.
+        // Restrict the query to this cell. A different cell would record the transaction as
+        // aborted, even if it committed in this cell.
         let call = self.pool.in_cell(Call::new(Method::GET, "/tx-status").header("transaction-id", id));
         let ask = RoutedRequest::question(call, request.scope, request.deadline);
         match Box::pin(self.run(&ask)).await {

@@ -261,7 +261,8 @@ impl SharedLine {
                 }
                 if in_flight.out.is_empty() {
                     drop(in_flight);
-                    // The TLS layer may still have buffered data from the last write.
+                    // Flush the socket, because the TLS layer may still have buffered data from the
+                    // last write.
                     let _ = Pin::new(&mut self.socket).poll_flush(cx)?;
                     return Poll::Pending;
                 }

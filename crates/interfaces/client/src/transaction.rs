@@ -2,10 +2,11 @@
 //! the rows read has changed; otherwise retry.
 //!
 //! The rows that a transaction has read share a validity interval: from the latest of their version
-//! timestamps to the earliest of their read timestamps. The first read starts the interval. Each
-//! later read narrows it, using either a cached row whose own interval intersects it, or a read at
-//! its end. The write is conditional on that end, and holds every row that was only read. It
-//! therefore commits only while all of these rows are unchanged.
+//! timestamps to the earliest of their read timestamps. The first read starts the interval, and
+//! each later read narrows it. A later read either uses a cached row whose own interval overlaps
+//! the transaction's, or reads the row at the interval's end timestamp. The commit is conditional
+//! on that end timestamp, and includes a hold operation for every row that was read but not
+//! written. The commit therefore succeeds only if all of these rows are unchanged.
 //!
 //! A read-only transaction only needs a timestamp that covers everything acknowledged before it
 //! began. The read timestamp of the first row usually qualifies, and rereading all rows verifies

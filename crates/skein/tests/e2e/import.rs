@@ -152,7 +152,8 @@ fn an_export_is_the_table_as_it_was_and_comes_back_in() {
     server.stop();
 }
 
-/// As root, a rename over `/dev/null` would replace it with a regular file for all other programs.
+/// An export must write to a special file directly. If it ran as root and renamed a temporary file
+/// to `/dev/null`, it would replace the device with a regular file for all other programs.
 #[test]
 fn an_export_writes_into_a_pipe_and_through_a_link_and_replaces_neither() {
     use std::os::unix::fs::FileTypeExt as _;

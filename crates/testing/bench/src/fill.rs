@@ -35,8 +35,9 @@ impl Fill {
         (BYTES_MAX / (value_bytes as u64).max(1)).clamp(1, if few { COHORTS_MAX } else { ROWS_MAX })
     }
 
-    /// Number of rows that a client handles at a time if a request has `batch` rows: enough for
-    /// several cohorts.
+    /// The number of rows that a client takes at a time, given `batch` rows per request. The rows
+    /// are then grouped by cohort, so the number grows with the cohort count if the table ID is
+    /// known.
     pub(crate) fn rows_max(&self, batch: u64) -> u64 {
         if self.table.is_some() { batch * self.cohorts.div_ceil(4) } else { batch }
     }

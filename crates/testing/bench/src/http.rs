@@ -167,7 +167,8 @@ impl Target for HttpTarget {
     }
 }
 
-/// Size of the rows in a frame while filling a table, and the overhead of each row, in bytes.
+/// The maximum total size of the rows in one frame when prefilling a table, in bytes. Each row
+/// counts as its value plus `ROW_BYTES` of overhead.
 const FRAME_FILL_BYTES_MAX: u64 = 96 << 10;
 const ROW_BYTES: u64 = 100;
 

@@ -67,8 +67,9 @@ enum Body {
 
 /// Parses a sequence of responses.
 ///
-/// The caller feeds the stream in pieces, in order. It must feed bytes that were not consumed
-/// again, together with the bytes that follow: a head is parsed only when it is complete.
+/// The caller passes in the stream in order, in pieces of any size. Unconsumed bytes must be passed
+/// in again together with the next piece, because the status line and headers are parsed only once
+/// they are complete.
 #[derive(Debug)]
 pub struct ResponseReader {
     head: Option<Head>,

@@ -19,8 +19,8 @@ use std::path::Path;
 /// Runs the workloads in `args` against a Skein server or cell. Prints a table row after each run.
 /// With `--json`, also writes a file at the end.
 ///
-/// Failed requests are part of the results, not errors. An error means that a run has no result.
-/// Rows printed before remain valid, but no JSON is written.
+/// Failed requests are counted in the results and do not cause an error. An error means that a run
+/// produced no result. In that case, the rows already printed remain valid, but no JSON is written.
 pub fn run(args: BenchArgs) -> LocalBoxFuture<'static, Result<(), BenchError>> {
     Box::pin(run_all(args))
 }

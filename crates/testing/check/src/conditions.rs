@@ -27,7 +27,9 @@ pub fn check(history: &History, truth: &Truth) -> Result<(), Violation> {
                 }
             }
             CallResult::Stale(latest)
-                // If retention may have dropped a tombstone, its timestamp is not known.
+                // The reported timestamp must be after `since` and match a stored version. A row
+                // with no value also counts as a match if retention may have dropped its tombstone,
+                // because the tombstone's timestamp is then unknown.
                 if latest <= since
                     || !rows().any(|row| match truth.at(row, *latest) {
                         (_, None) if truth.forgets => true,

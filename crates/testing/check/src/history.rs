@@ -130,7 +130,8 @@ pub enum CallResult {
     },
     /// The transaction was written, with all its changes at this timestamp.
     Committed(TxClock),
-    /// The transaction was not written and never will be, because a row to be created exists.
+    /// The transaction was rejected permanently, because it tried to create a row that already
+    /// exists.
     Collision,
     /// The transaction was not written and never will be. Contains the latest version timestamp
     /// among its rows.

@@ -37,8 +37,8 @@ pub enum Action {
     /// A write that requires the row to have no value. Holds the write's timestamp, or `None` if it
     /// found a value.
     Create(Option<u64>),
-    /// A write that required a value and found none. Whether there is a tombstone is no longer
-    /// known.
+    /// A write that required an existing value but found none. The checker can no longer determine
+    /// whether the row had been deleted or had never been written.
     FoundNone,
 }
 

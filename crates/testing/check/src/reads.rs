@@ -1,5 +1,5 @@
-//! Checks that every read and scan is a consistent snapshot at its timestamp, and that this
-//! timestamp is not before the writes that it must include.
+//! Checks that every read and scan is a consistent snapshot at its timestamp, and that the snapshot
+//! is recent enough to include all writes that the read is guaranteed to see.
 
 use super::{Asked, Call, CallResult, History, Moment, Row, Truth, Violation, When};
 use bytes::Bytes;

@@ -265,8 +265,8 @@ impl<P: Subject> Cluster<P> {
         &self.broadcasts
     }
 
-    /// The number of peers that have been up from `margin` before the broadcast until now, and how
-    /// many of them it missed.
+    /// Returns the number of peers that have been up continuously since `margin` before the
+    /// broadcast, and how many of those peers did not receive the broadcast.
     pub fn missed(&self, number: usize, margin: Duration) -> (usize, usize) {
         let broadcast = &self.broadcasts[number];
         let stable = self.sim.live().filter(|(node, _)| self.up_since[node.index()] + margin <= broadcast.at);

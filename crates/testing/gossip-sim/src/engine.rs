@@ -97,8 +97,8 @@ pub struct Sim<P: Protocol> {
     looked: usize,
 }
 
-/// The number of events prefetched together. That many states should fit into the CPU's inner
-/// caches.
+/// The number of events prefetched together. It should be small enough for the state of all the
+/// peers that handle these events to fit in the CPU's L1 and L2 caches.
 const AHEAD: usize = 32;
 
 impl<P: Protocol> Sim<P> {
@@ -117,7 +117,8 @@ impl<P: Protocol> Sim<P> {
         }
     }
 
-    /// Reserves memory for this many more peers, so that states are not moved as peers are added.
+    /// Reserves memory for this many additional peers, so that adding them does not reallocate the
+    /// existing peer states.
     pub fn reserve(&mut self, peers: usize) {
         self.peers.reserve_exact(peers);
         self.traffic.conditions.reserve_exact(peers);
@@ -162,7 +163,7 @@ impl<P: Protocol> Sim<P> {
         Some(protocol)
     }
 
-    /// Runs a user command on a peer, outside its events; `None` if it is dead.
+    /// Runs a user command on a peer between simulation events. Returns `None` if the peer is dead.
     pub fn act<R>(&mut self, node: Node, act: impl FnOnce(&mut P, &mut Io<'_, P>) -> R) -> Option<R> {
         let protocol = self.peers[node.index()].as_mut()?;
         let result = act(
@@ -314,9 +315,10 @@ impl<P: Protocol> Sim<P> {
         self.peers.capacity() * each + connections + self.traffic.wheel.bytes()
     }
 
-    /// Prefetches the memory that the next events need. Ten thousand states do not fit into the
-    /// caches, and peers act in random order, so each event would wait for several cache misses in
-    /// sequence. Requesting the lines of [`AHEAD`] events together lets these waits overlap.
+    /// Prefetches the memory that the next events need. The state of ten thousand peers does not
+    /// fit in the CPU caches, and peers run in random order, so each event would otherwise stall on
+    /// several consecutive cache misses. Loading the cache lines for [`AHEAD`] events at once lets
+    /// the misses overlap.
     fn look_ahead(&mut self) {
         let (mut next, mut count) = ([None; AHEAD], 0);
         for (place, pending) in next.iter_mut().zip(self.traffic.wheel.upcoming()) {
@@ -369,7 +371,8 @@ impl<P: Protocol> Sim<P> {
     }
 
     fn fail(&mut self, node: Node, of: Node, connection: u32, why: Unreachable) -> Stepped {
-        // The failure does not affect a newer connection to the same peer.
+        // Match on the connection ID, so that an old connection's failure does not close a newer
+        // connection to the same peer.
         let connections = &mut self.traffic.connections[node.index()];
         if self.peers[node.index()].is_none() || !connections.remove(of, connection) {
             return Stepped::Unseen;

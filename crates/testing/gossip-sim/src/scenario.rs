@@ -203,7 +203,8 @@ pub struct Kill {
     /// The interval between these broadcasts.
     #[serde(default = "tenth")]
     pub every: Wait,
-    /// How long the survivors are observed after the kill, and each broadcast after it was sent.
+    /// How long to observe the surviving peers after the kill. Each broadcast is also tracked for
+    /// this long after it is sent.
     #[serde(default = "half_a_minute")]
     pub within: Wait,
 }

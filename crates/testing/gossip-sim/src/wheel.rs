@@ -13,11 +13,12 @@ use std::collections::BinaryHeap;
 const BITS: u32 = 11;
 const SLOTS: usize = 1 << BITS;
 const WORDS: usize = SLOTS / 64;
-/// Six digits of eleven bits cover any 64-bit time; the lowest digit has no wheel.
+/// The number of levels. Each level covers one 11-bit digit of an event's time, so six levels cover
+/// any 64-bit time. The lowest level has no wheel.
 const LEVELS: usize = 6;
 
-/// The number of events per chunk: enough to read memory sequentially, few enough to waste little
-/// in a slot with a single event.
+/// The number of events per chunk. Larger chunks make memory access more sequential, but waste more
+/// space in slots that hold a single event.
 const CHUNK: usize = 32;
 /// A sentinel meaning "no chunk".
 const NONE: u32 = u32::MAX;
@@ -146,8 +147,8 @@ pub struct Wheel<T> {
     store: Store<T>,
     /// The chunks of the current slot.
     due: Vec<u32>,
-    /// The order of the events in the current slot: the lowest digit of the time in the upper half,
-    /// the index in `due` in the lower.
+    /// Sort keys for the events in the current slot. The upper half of a key is the lowest digit of
+    /// the event's time, and the lower half is the event's index in `due`.
     order: Vec<u64>,
     /// The number of entries in `order` already popped.
     taken: usize,
@@ -193,8 +194,9 @@ impl<T> Wheel<T> {
         self.len == 0
     }
 
-    /// Inserts an event at time `at`. A time in the past counts as the current time, which is that
-    /// of the last removed event, or the `until` of the last call that found none.
+    /// Inserts an event at time `at`. A time in the past is clamped to the queue's current time.
+    /// The current time is the time of the last event popped or, if the last `pop` found no event,
+    /// its `until` argument.
     #[inline]
     pub fn push(&mut self, at: u64, value: T) {
         let at = at.max(self.now);
@@ -319,8 +321,8 @@ impl<T> Wheel<T> {
         false
     }
 
-    /// Distributes the events of a slot over the levels below, and returns those of the lowest
-    /// slot.
+    /// Redistributes a slot's events to the lower levels. Returns the events that belong to level
+    /// 0, which are due next.
     fn spread(&mut self, slot: Slot) -> Slot {
         let (mut due, mut next) = (EMPTY, slot.first);
         while let Some(chunk) = self.store.chunks.get_mut(next as usize) {

@@ -22,7 +22,7 @@ const RESTORER: u64 = u64::MAX - 1;
 const BACKUPS_MAX: u64 = 25;
 
 impl<P: Peer> Client<P> {
-    /// Writes a backup or a part of the archive, and sometimes prunes.
+    /// Writes a backup or extends the archive, and sometimes prunes the backup target.
     pub(super) async fn back_up(&mut self) {
         let (choice, number) = (self.rng.below(8), self.rng.draw());
         let is_due = self.shared.tally.borrow().get("backups") < BACKUPS_MAX.min(self.shared.millis() / 2000);

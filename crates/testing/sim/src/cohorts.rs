@@ -169,8 +169,9 @@ impl Peer for CohortsPeer {
     }
 
     async fn status(&self, id: TxId, deadline: Instant) -> Result<CallResult, Trouble> {
-        // The transaction is committed if any cohort has recorded it as written. Otherwise this
-        // query has aborted it in all of them.
+        // The transaction is committed if any cohort has recorded it as written. Otherwise it is
+        // aborted, because a status query aborts an undecided transaction and every cohort is
+        // queried.
         let cohorts = locked(&self.inner.board).atlas().cohorts.len();
         let mut response = CallResult::Aborted;
         for cohort in 0..cohorts {

@@ -149,8 +149,8 @@ impl DataSite {
         );
         self.insist("the schema", &mut async || self.cell.admin().put_schema(&schema, None, soon()).await)
             .await;
-        // Settle the indexes explicitly only if the index on tags is absent. When it is added, the
-        // cell must build it automatically.
+        // Call `settle_indexes` only for the schema without the index on tags. Omitting the call
+        // when that index is added tests that the cell builds it automatically.
         if !has_tags {
             self.insist("the indexes", &mut async || {
                 Values::new(self.cell.clone()).settle_indexes(soon()).await

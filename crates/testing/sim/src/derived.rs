@@ -75,7 +75,8 @@ impl<P: Peer> Client<P> {
                     drop(counters);
                     return self.shared.count("additions to counters");
                 }
-                // The transaction stays open, and the final check finds that it was not written.
+                // Leave the transaction in the `open` list. The final check will confirm that it
+                // did not commit.
                 Ok(CallResult::Aborted) => return,
                 Err(Trouble::Nothing(_)) if first => return,
                 Ok(other) => return self.shared.break_with(format!("{id} adds to counters: {other:?}")),
@@ -89,7 +90,8 @@ impl<P: Peer> Client<P> {
         }
     }
 
-    /// With correct wall clocks, no timestamp lies more than half a second in the future.
+    /// Fails the run if `time` is more than half a second ahead of the true time. Applies only to
+    /// runs with correct wall clocks.
     pub(super) fn check_not_ahead(&self, time: TxClock) {
         let ahead = time.0.saturating_sub(EPOCH_MICROS + self.shared.answered());
         if self.shared.plan.has_correct_clocks() && 500_000 < ahead {

@@ -151,8 +151,8 @@ fn compare(shared: &Shared) -> Option<String> {
             return Some(format!("the replicas of group {group} to be identical: {replicas:?}"));
         }
     }
-    // There may still be a superfluous replica that is about to be deleted, but none may be
-    // missing.
+    // The replica count must match the target atlas. Report both missing replicas and surplus
+    // replicas that have not been deleted yet.
     let replicas: usize =
         groups.iter().filter(|(group, _)| **group != RaftGroupId::CATALOG).map(|(_, r)| r.len()).sum();
     let wanted: usize = shared.goal().iter().map(|hosts| hosts.len()).sum();

@@ -45,8 +45,8 @@ enum Cure {
     Forget(usize),
 }
 
-/// A machine that is about to lose data that it has acknowledged, while all others run. Losses
-/// during outages of other machines are staged by [`rollback`].
+/// A planned fault in which one machine loses acknowledged data while all other machines are
+/// running. [`rollback`] covers data loss while other machines are down.
 struct Amnesia {
     fault: Fault,
     victim: usize,
@@ -135,10 +135,11 @@ impl<S: System> Nemesis<S> {
     /// Submits the first atlas, sometimes while another peer submits a different one.
     pub fn begin(&mut self) {
         self.order(0, Order::Atlas(self.shared.goal()));
-        // A rollback leaves an intact copy of every write only if each cohort is on all peers.
+        // Do not submit a competing atlas in rollback runs. They need every cohort to be on all
+        // peers, so that an intact copy of each write survives.
         if self.rng.one_in(4) && self.shared.plan.rollback.is_none() {
             let peers = self.peers();
-            // The number of cohorts stays the same, because not every system can change it.
+            // Keep the number of cohorts, because not every system under test supports resharding.
             let others = self.aim.iter().map(|_| hosts_of(&Plan::hosts(&mut self.rng, peers))).collect();
             let rival = 1 + self.rng.below(peers as u64 - 1) as usize;
             self.order(rival, Order::Atlas(others));
@@ -212,8 +213,8 @@ impl<S: System> Nemesis<S> {
             if let Some(aim) = self.then.take() {
                 self.cure(sim, Cure::Aim(aim));
             }
-            // While slices are frozen, no cohort serves their rows. This is the worst moment for a
-            // partition.
+            // Sometimes inject a partition while slices are frozen for resharding. This is the most
+            // vulnerable time, because no cohort is serving their rows.
             if self.shared.plan.faults.contains(&Fault::OneWay) && self.rng.one_in(8) {
                 self.harm(sim, Fault::OneWay);
             }
@@ -566,7 +567,8 @@ impl<S: System> Nemesis<S> {
             let some = self.aim.clone();
             self.aim = some.into_iter().cycle().take(cohorts).collect();
         }
-        // With few machines the random hosts may be the same as before, which would not be a move.
+        // Retry the random choice, because with few machines it may select the current hosts, in
+        // which case nothing would move.
         for _ in 0..20 {
             for hosts in &mut self.aim {
                 if !self.rng.one_in(3) {
@@ -669,7 +671,7 @@ impl<S: System> Nemesis<S> {
     }
 }
 
-/// How many slices have been frozen in this run, to be served by another cohort.
+/// The number of slices that have been frozen in this run for transfer to another cohort.
 fn sealed() -> u64 {
     probe::counts().find(|(probe, _)| *probe == Probe::SliceFrozen).map_or(0, |(_, count)| count)
 }

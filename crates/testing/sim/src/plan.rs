@@ -27,7 +27,8 @@ skein_model::named! {
         Swizzle = "swizzled partition",
         /// Messages pass between two peers in one direction only.
         OneWay = "one-way partition",
-        /// Some links between the hosts of a cohort are cut, but none within a majority of them.
+        /// Some links between a cohort's hosts are cut, but a majority of the hosts remains fully
+        /// connected.
         Links = "single links cut",
         /// Messages between two peers are delayed, and then all arrive at once.
         Hold = "held messages",

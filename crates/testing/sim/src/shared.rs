@@ -20,7 +20,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 /// The phase of a run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Phase {
-    /// The peers start and receive the first atlas. Only the bootstrap may be disturbed.
+    /// The peers start and receive the first atlas. The only fault in this phase is a crash of the
+    /// peer that bootstraps the cell.
     Beginning,
     /// Clients send requests, and faults happen.
     Chaos,

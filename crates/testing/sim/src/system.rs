@@ -38,7 +38,7 @@ pub struct Place {
 pub struct NoStart {
     /// The error message.
     pub why: String,
-    /// Whether the machine's data is damaged. Otherwise the next attempt may succeed.
+    /// Whether startup failed because the machine's data is corrupt. If not, a retry may succeed.
     pub damaged: bool,
 }
 
@@ -203,8 +203,9 @@ pub trait Peer: 'static {
     /// Allows a host's data directory to be replaced.
     fn forget(&self, host: HostId) -> impl Future<Output = Result<(), Trouble>>;
 
-    /// Forces a recovery that keeps the writes of this host. Returns whether one was needed.
-    /// The hosts that it excludes are added to `_excluded` first, because it may fail halfway.
+    /// Forces a recovery that keeps the given host's writes, and returns whether a recovery was
+    /// needed. Excluded hosts are added to `_excluded` beforehand, so that they are recorded even
+    /// if the recovery fails partway through.
     fn recover(
         &self,
         _keep: HostId,

@@ -60,8 +60,9 @@ impl Tables {
         }
     }
 
-    /// The table's contents at a timestamp, if all transactions up to then are consistent with each
-    /// other.
+    /// Computes the table's contents at `until` by replaying the committed transactions. Fails if
+    /// the transactions are inconsistent, for example if a write committed while the table was
+    /// dropped.
     fn replay(&self, until: TxClock) -> Result<Contents, String> {
         let (mut rows, mut dropped) = (Contents::new(), false);
         for (time, deed) in self.committed.iter().filter(|(time, _)| *time <= until) {

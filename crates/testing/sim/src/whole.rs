@@ -102,8 +102,8 @@ impl System for Whole {
 /// Opens a peer's log, and returns it with the peer's options.
 pub(super) fn options(place: &Place, cell: CellId) -> Result<(CellOptions, Log), NoStart> {
     let machine = &place.machine;
-    // A half-size segment has room for 20 replicas, which is not enough when resharding to 16
-    // cohorts.
+    // Halve the segment size only in runs with at most 8 cohorts. A half-size segment holds the
+    // state of 20 replicas, which is not enough when resharding to 16 cohorts.
     let segment_bytes = SEGMENT_BYTES >> ((place.seed >> 17) & u64::from(place.cohorts_max <= 8));
     let options = LogOptions {
         segment_bytes,

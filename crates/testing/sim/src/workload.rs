@@ -293,8 +293,8 @@ impl<P: Peer> Client<P> {
             // Invalid values are caught later by the checkers.
             balances.push(value.and_then(|value| Balance::decode(&value)).unwrap_or_default().amount);
         }
-        // These reads may have taken a long time, and there must be no writes after the chaos
-        // phase.
+        // Check the phase again, because the reads may have taken a long time and writes are not
+        // allowed after the chaos phase.
         let Some(since) = since.filter(|_| self.shared.phase.get() == Phase::Chaos) else { return };
         let id = self.id(&rows[0]);
         let moved = if 1 < rows.len() { self.rng.between(1, 100) as i64 } else { 0 };
@@ -374,8 +374,8 @@ impl<P: Peer> Client<P> {
         }
     }
 
-    /// Reads a row at a timestamp just before one of its versions. That version's write started at
-    /// `began`, so the previous version must still be retained for a while.
+    /// Reads a row at the timestamp just before its version `time`, whose write started at `began`.
+    /// The previous version must still be readable if less than `RETAINED` has elapsed since then.
     async fn look_back(&mut self, row: Row, time: TxClock, began: Instant) {
         let at = When::At(time.prev());
         let call = self.shared.begin(self.number, Asked::Read { row: row.clone(), at });
@@ -472,8 +472,8 @@ impl<P: Peer> Client<P> {
         self.note(call, "questions after a transaction", response);
     }
 
-    /// Scans the next requested slice. If there is none, requests all slices of a scan at one
-    /// timestamp.
+    /// Scans the next slice in the shared queue. If the queue is empty, splits a new scan into
+    /// slices at a single timestamp and queues them.
     async fn slice(&mut self) {
         let next = self.shared.slices.borrow_mut().pop_front();
         match next {

@@ -397,8 +397,8 @@ impl Drop for UnderWay<'_> {
 /// After this many failed attempts to forget a host, the atlas is changed to use other hosts.
 const TRIES_TO_FORGET: u32 = 20;
 
-/// Returns the atlas with `gone` replaced by another host. If no other host is available, the
-/// cohort shrinks by two.
+/// Returns the atlas with `gone` replaced by another host. If a cohort has no replacement
+/// available, a second host is also removed, so that the number of hosts stays odd.
 fn without(goal: &[BTreeSet<HostId>], gone: HostId, hosts: &BTreeSet<HostId>) -> Vec<BTreeSet<HostId>> {
     let one = |cohort: &BTreeSet<HostId>| {
         let mut cohort = cohort.clone();

@@ -33,7 +33,8 @@ pub fn crate_dirs() -> Vec<PathBuf> {
 pub fn skip(prerequisite: &str, why: impl Display) {
     let (thread, why) = (std::thread::current(), why.to_string().replace('\n', " "));
     let line = format!("SKIPPED {prerequisite}: {}: {}\n", thread.name().unwrap_or("a test"), why.trim());
-    // The harness would capture `eprintln!`, and hide it if the test passes.
+    // Write to stderr directly, because the test harness captures `eprintln!` output and hides it
+    // if the test passes.
     let _ = std::io::stderr().write_all(line.as_bytes());
 }
 

@@ -196,8 +196,8 @@ async fn state(lab: &Arc<Lab>, request: Request<Incoming>) -> Response<Full<Byte
             );
         }
     };
-    // The semaphore is never closed. Without a permit, two simulations would run at a time, which
-    // is harmless.
+    // Acquiring a permit cannot fail, because the semaphore is never closed. Even if it did fail,
+    // two simulations would merely run at the same time.
     let turn = lab.turn.clone().acquire_owned().await.ok();
     let of_task = lab.clone();
     let simulated = tokio::task::spawn_blocking(move || {

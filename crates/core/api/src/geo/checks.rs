@@ -49,7 +49,7 @@ pub struct CheckRequest {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct CheckProgress {
-    /// The row at which the next step begins; `None` at the end.
+    /// The row at which the next step begins; `None` when no rows remain.
     pub next: Option<String>,
     /// The number of rows compared.
     pub rows: u64,

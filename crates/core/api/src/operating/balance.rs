@@ -205,7 +205,8 @@ mod tests {
         balance(status, &spread.split(',').map(str::to_owned).collect::<Vec<_>>(), limit.parse().unwrap())
     }
 
-    /// Balances until nothing moves. Returns the number of replicas that each run copied.
+    /// Rebalances repeatedly until no more replicas move. Returns the number of replicas that each
+    /// run copied.
     fn settle(status: &mut CellStatus, spread: &str, limit: &str) -> Vec<usize> {
         let mut copies = Vec::new();
         while let Some(targets) = run(status, spread, limit).unwrap().targets {

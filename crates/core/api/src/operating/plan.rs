@@ -50,8 +50,8 @@ pub fn plan(status: &CellStatus, targets: &[BTreeSet<HostId>]) -> String {
     text
 }
 
-/// Whether to ask for confirmation: always when rows are copied or deleted, or when hosts are
-/// missing.
+/// Whether the user must confirm the change. Confirmation is always required if rows would be
+/// copied or deleted, or if hosts are missing.
 pub fn needs_consent(status: &CellStatus, targets: &[BTreeSet<HostId>]) -> bool {
     if status.cohorts.is_empty() {
         return !obstacles(status, targets).is_empty();

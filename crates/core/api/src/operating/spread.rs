@@ -332,7 +332,7 @@ mod tests {
         };
         assert_eq!(sizes(&SpreadRequest { cohorts: Some(4), ..over(&five) }), [5; 4]);
         assert_eq!(sizes(&SpreadRequest { replicas: Some(3), ..over(&five) }), [3]);
-        // While a peer is down, the number of replicas stays the same.
+        // The proposal must keep the same number of replicas even though a peer is down.
         let text = propose(&now, &over(&five[..4])).unwrap_err().to_string();
         assert!(text.contains("only 4 are available") && text.contains("--replicas 3"), "{text}");
         let alone = status(&[&["0x1"]], &[]);

@@ -24,7 +24,7 @@ pub enum AuditSubject {
     Atlas,
     /// The schema.
     Schema,
-    /// The access list, the tokens, and the apps, which act as users.
+    /// The access list, tokens and apps. Apps are included because they act as users.
     Access,
     /// Cell membership and replication groups.
     Members,

@@ -27,7 +27,8 @@ impl Recent {
         self.done.iter().rev().find(|(done, ..)| *done == id).map(|(.., outcome)| *outcome)
     }
 
-    /// Rejects a request that may already have been applied and then forgotten.
+    /// Rejects a request that is so old that it may already have been applied and then evicted from
+    /// the deduplication history.
     pub(crate) fn check_reaches(&self, after: u64) -> Result<(), Refusal> {
         if after < self.forgotten { Err(Refusal::TooOld { after, since: self.forgotten }) } else { Ok(()) }
     }

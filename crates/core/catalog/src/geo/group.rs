@@ -194,7 +194,8 @@ impl GeoGroup {
 
     /// The timestamp up to which these watermarks cover a cell's writes.
     pub fn reached(&self, marks: &Watermarks, cell: &str) -> TxClock {
-        // A restored cell has several sites, of which the newest has the latest timestamps.
+        // A cell that was restored from a backup has several site IDs. Take the highest watermark,
+        // because the newest site has the latest timestamps.
         let sites = self.sites.iter().filter(|(_, name)| *name == cell);
         sites.map(|(site, _)| marks.of(*site)).max().unwrap_or_default()
     }
@@ -279,9 +280,9 @@ impl GeoGroup {
                     ((epochs.divergent_spans(), epochs.writer() == self.me), own_epoch(epochs));
                 epochs.merge(theirs);
                 needs_fence |= before != (epochs.divergent_spans(), epochs.writer() == self.me);
-                // According to the other cell, this cell has already started accepting writes, but
-                // it has no record of that. It may also have lost the previous writer's writes, so
-                // mark the range as incomplete.
+                // The other cell reports that this cell has already started accepting writes, but
+                // this cell has no record of doing so. This cell may also have lost the previous
+                // writer's writes, so mark the range as incomplete.
                 if own_epoch(epochs).is_some() && own_epoch(epochs) != opened {
                     (*filled, needs_fence) = (false, true);
                 }

@@ -110,8 +110,9 @@ pub enum Admission {
     Allowed,
     /// The writer is changing, so the decision may be different shortly.
     Soon(RequestError),
-    /// A cohort must first check whether it has already executed the transaction. If it has not, a
-    /// fence stops the transaction, and this error is returned.
+    /// The transaction is not allowed, but an earlier attempt may have been executed, so a cohort
+    /// must check for an outcome first. If there is none, a fence stops the transaction and this
+    /// error is returned.
     Refused(RequestError),
     /// The transaction contains writes replicated from another cell. The replication link has
     /// already set their fences.

@@ -35,7 +35,7 @@ const ELECT_FOR: Duration = Duration::from_secs(10);
 
 /// This peer's bootstrap state.
 pub(crate) struct BootstrapState {
-    /// The host that has this peer's promise, and when the promise expires.
+    /// The host whose bootstrap this peer has promised to support, and when that promise expires.
     promised: Mutex<Option<(HostId, Instant)>>,
     /// The bootstrap that this peer has begun.
     pub(crate) intent: Mutex<Option<Bootstrap>>,
@@ -302,8 +302,8 @@ impl Inner {
         let reached = self.machine.state().borrow().clone();
         self.known.learn(reached).await?;
         if let Err(error) = self.forget_intent().await {
-            // This is harmless: after a restart, the peer resumes the bootstrap and finds it
-            // already complete.
+            // A leftover intent record is harmless: after a restart, the peer resumes the bootstrap
+            // and finds it already complete.
             tracing::warn!(%error, "cannot delete the record of the completed bootstrap; it will be \
                  deleted at the next start");
         }
@@ -315,8 +315,8 @@ impl Inner {
         Ok(Outcome { version: self.machine.state().borrow().atlas.version, ..outcome })
     }
 
-    /// Continues a bootstrap that a crash interrupted. If it had not taken effect and others have
-    /// bootstrapped the cell since, it is dropped.
+    /// Resumes a bootstrap that was interrupted by a crash. The bootstrap is abandoned if it had
+    /// not taken effect and other hosts have since bootstrapped the cell.
     pub(crate) async fn resume(&self, bootstrap: Bootstrap, deadline: Instant) -> Result<(), CatalogError> {
         // A non-zero term means that the Raft group has started, so the bootstrap may have taken
         // effect.

@@ -36,8 +36,8 @@ async fn follow(inner: Arc<Inner>) {
     let mut state = inner.machine.state();
     loop {
         let reached = state.borrow_and_update().clone();
-        // The only possible error is a bootstrap ID conflict, which was reported when it was
-        // detected. The replica keeps running in its own cell.
+        // Ignore the error. It can only be a bootstrap ID conflict, which has already been
+        // reported, and the replica keeps running as part of its original cell.
         let _ = inner.known.learn(reached).await;
         if state.changed().await.is_err() {
             return;

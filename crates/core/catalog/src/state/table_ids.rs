@@ -41,7 +41,7 @@ impl TableIds {
     /// Marks all IDs from `FIRST` up to the highest ID in `other` as used.
     pub(crate) fn skip_past(&mut self, other: &TableIds) {
         let Some((_, last)) = other.0.range(FIRST..RESERVED).next_back() else { return };
-        // Ranges that overlap or touch the new one become part of it.
+        // Merge any overlapping or adjacent ranges into the new range.
         let (mut first, mut last) = (FIRST, *last);
         for (from, to) in std::mem::take(&mut self.0) {
             if to.saturating_add(1) < first || last.saturating_add(1) < from {

@@ -164,7 +164,8 @@ fn having_seen_an_older_catalog_does_not_count() {
     test.all_see(&[1, 2, 3]);
     test.put(&[&[1, 2, 3]]);
     assert!(!test.step());
-    // A change to another cohort does not require all peers to confirm again.
+    // An unrelated catalog change (here, to the schema) does not require the peers to confirm the
+    // move again.
     test.all_see(&[1, 2, 3]);
     test.command(Command::PutSchema {
         text: "table a { id: 1; };".into(),

@@ -128,7 +128,8 @@ async fn cells_that_were_founded_apart_do_not_mix() {
     world.net.heal();
     let mut conflict = world.at(1).conflict();
     tokio::time::timeout(std::time::Duration::from_secs(30), async {
-        // The versions are the same, so no state is fetched. The summary reveals the conflict.
+        // Both catalogs have the same version, so no state is fetched. The conflict must be
+        // detected from the summary alone.
         let theirs = world.at(2).summary();
         assert!(world.at(1).catch_up(&theirs, &[], within(1)).await.is_err());
         conflict.wait_for(Option::is_some).await.unwrap();

@@ -84,15 +84,17 @@ fn needed(state: &CatalogState, host: HostId, led: &BTreeMap<RaftGroupId, LedSta
     let groups: Vec<RaftGroupId> = shared.map(|it| it.group).chain([RaftGroupId::CATALOG]).collect();
     groups.into_iter().find_map(|group| {
         let Some(status) = led.get(&group) else {
-            // The catalog may have a leader, and so execute the command, even though no report
-            // arrived. Treat the host as needed if it may be a voter.
+            // No leader has reported on this group, so treat the host as needed if it may be a
+            // voter. This also applies to the catalog's group: a missing report does not prove that
+            // the catalog is leaderless, so the command to forget the host could still succeed.
             let hosts = state.catalog_hosts();
             let may_vote = group != RaftGroupId::CATALOG || hosts.contains(&host) && 1 < hosts.len();
             return may_vote.then_some(Needed::NoLeader(group));
         };
         let voters = || status.replicas.iter().filter(|replica| replica.votes);
         let others = || voters().filter(|replica| replica.host != host);
-        // While a replica is being rebuilt, its predecessor is still a voter, but does not respond.
+        // While a replica is being rebuilt, the old replica on the same host is still listed as a
+        // voter but does not respond, so count it as lost.
         let rebuilt = |host| status.replicas.iter().any(|it| it.host == host && !it.votes);
         let (stay, lost): (Vec<_>, Vec<_>) = others().partition(|replica| {
             state.members.get(&replica.host) == Some(&replica.store) && !rebuilt(replica.host)

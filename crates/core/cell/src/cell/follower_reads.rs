@@ -78,7 +78,8 @@ impl Cell {
         };
         match self.read_here(&routes, slice_index, (table, &key), here) {
             Ok(Some(reply)) => Ok(reply),
-            // An error means that the table was purged after the closed timestamp.
+            // Fall back to reading the current state. This also handles an error, which means that
+            // the table was purged after the closed timestamp.
             Ok(None) | Err(_) => self.read(table, key, None, deadline).await,
         }
     }

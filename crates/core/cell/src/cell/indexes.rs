@@ -83,8 +83,9 @@ impl IndexScan {
         self.scan.meter()
     }
 
-    /// The next rows, at most `rows_max` of them and about `bytes_max` bytes of values. Each comes
-    /// with the key of its index row. Empty only at the end.
+    /// Returns the next rows, limited to `rows_max` rows and about `bytes_max` bytes of values.
+    /// Each row is paired with the key of its index entry. An empty result means that the query is
+    /// complete.
     pub async fn next(
         &mut self,
         rows_max: usize,

@@ -40,7 +40,8 @@ pub enum RecoveryError {
         /// The cause.
         why: String,
     },
-    /// A running peer rejects this one, so a recovery here would create a second cell.
+    /// Another running peer rejects connections from this peer, so a recovery on this peer would
+    /// create a second cell.
     #[error("recovering from this peer could create a second cell: {0}")]
     Rejected(String),
     /// The host whose writes are to be kept is unknown or unreachable.
@@ -176,7 +177,8 @@ impl Admin {
             let recorded = self.peer.catalog.change_for(Some(by), Command::Recover(record), deadline).await;
             recorded.map_err(|error| error.to_string())?;
         }
-        // All peers should reject the excluded directories before a cohort continues without them.
+        // Propagate the updated catalog first, so that all peers reject the excluded directories
+        // before any cohort resumes without them.
         let state = self.peer.catalog.read_linearizable(deadline).await.map_err(|error| error.to_string())?;
         self.peer.catalog.learn(state).await.map_err(|error| error.to_string())?;
         self.peer.catalog.spread(deadline).await;
@@ -322,7 +324,8 @@ impl Admin {
             }
             next = survey.members().into_iter().filter(|host| !asked.contains(host)).collect();
         }
-        // A host that rejects this peer is running, although no connection to it can be opened.
+        // Fail if another host has rejected this peer's connection. That host is still running, so
+        // it must not be treated as lost.
         if let Some(why) = self.peer.client.turned_away().filter(|_| survey.reports.len() < asked.len()) {
             return Err(RecoveryError::Rejected(why));
         }

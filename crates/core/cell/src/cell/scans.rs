@@ -276,8 +276,8 @@ impl Scan {
         self.rest.spec.window.until
     }
 
-    /// The first key that may still have versions to return. `None` at the end. For ascending scans
-    /// only.
+    /// The first key that may still have versions to return, or `None` if the scan is complete.
+    /// Valid only for ascending scans.
     pub fn position(&self) -> Option<Bytes> {
         match &self.rows {
             ScanRows::Here(scan, _) => scan.position().map(|position| position.key.clone()),
@@ -309,8 +309,8 @@ impl Scan {
         &self.rest.meter
     }
 
-    /// An approximate upper bound on the bytes of rows that the scan buffers, excluding returned
-    /// rows and the values charged to its meter. 0 at the end.
+    /// An approximate upper bound on the size of the scan's buffered rows, in bytes. Excludes rows
+    /// already returned and values charged to the scan's meter. Zero once the scan is complete.
     pub fn held_bytes_max(&self) -> usize {
         match &self.rows {
             ScanRows::Here(..) => 0,
@@ -318,8 +318,8 @@ impl Scan {
         }
     }
 
-    /// The next versions, at most `rows_max` of them and about `bytes_max` bytes of values. Empty
-    /// only at the end.
+    /// Returns the next row versions, limited to `rows_max` versions and about `bytes_max` bytes of
+    /// values. An empty result means that the scan is complete.
     pub async fn next(&mut self, rows_max: usize, bytes_max: usize) -> Result<Vec<ScanRow>, RequestError> {
         let budget = ChunkBudget { rows: rows_max, bytes: bytes_max };
         let rest = &self.rest;
@@ -341,7 +341,8 @@ impl Scan {
                         let counted = rest.meter.count_rows(&mut rows, bytes_max);
                         counted.map(|()| rows).inspect_err(|_| self.rows = from_leaders())
                     }
-                    // The local store may have been deleted after its rows moved to another cohort.
+                    // The local store may have been deleted because its rows have moved, so
+                    // continue the scan on the cohort leaders.
                     Err(_)
                         if cohort.is_relocating()
                             || rest.places.iter().any(|at| rest.router.place_again(at).is_err()) =>

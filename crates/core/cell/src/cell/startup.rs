@@ -170,8 +170,8 @@ impl Cell {
             // Compare clocks first, because a replica that is its cohort's only voter becomes
             // leader immediately and assigns timestamps from this machine's clock.
             peer.clocks.compared(COMPARED_WITHIN).await;
-            // Tables may have been renamed while this peer was offline. If the catalog has no
-            // quorum, use the last known state.
+            // Refresh the catalog, because tables may have been renamed while this peer was
+            // offline. If the catalog has no quorum, use the last known state.
             if let Err(error) = self.refresh(Instant::now() + CATALOG_WITHIN).await {
                 tracing::info!(%error, "cannot refresh the catalog; starting with the saved copy");
             }

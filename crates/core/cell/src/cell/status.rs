@@ -52,7 +52,8 @@ impl Monitor {
                     .map(|slice_move| if slice_move.opened { slice_move.to } else { slice_move.from })
                     .collect(),
             };
-            // The slices of a cohort are assumed to have the same size.
+            // Count the slices in the same cohort, to estimate each slice's size as an equal share
+            // of the cohort's total.
             let share = |index: usize| match slice_moves.get(index) {
                 Some(slice_move) if slice_move.opened => {
                     slice_moves.iter().filter(|it| it.opened && it.to == slice_move.to).count()

@@ -59,8 +59,8 @@ pub(crate) struct Clocks {
 }
 
 impl Clocks {
-    /// Starts with this machine's clock only. Retention uses a time that has been stable for
-    /// `settled_after`.
+    /// Creates a clock set that initially contains only this machine's clock. `settled_after` is
+    /// how long the cell's time must be stable before it is used for retention decisions.
     pub(crate) fn new(
         wall: WallClock,
         suspended: Option<SuspendClock>,

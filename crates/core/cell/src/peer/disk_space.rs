@@ -78,8 +78,9 @@ impl DiskSpace {
         bytes <= self.free.load(Ordering::Relaxed).saturating_sub(self.reserve)
     }
 
-    /// Like [`DiskSpace::has_room_for`], for work that frees more than it uses. On a full drive,
-    /// where writes are rejected anyway, it may use half of the reserve.
+    /// Like [`DiskSpace::has_room_for`], but for an operation that frees more space than it uses.
+    /// On a full drive, where writes are rejected anyway, the operation may use half of the
+    /// remaining reserve.
     pub(crate) fn has_room_to_free(&self, bytes: u64) -> bool {
         let free = self.free.load(Ordering::Relaxed);
         self.has_room_for(bytes) || free < self.reserve && bytes <= free / 2

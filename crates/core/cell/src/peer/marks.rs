@@ -217,8 +217,8 @@ impl Marks {
         self.accused().replace(why.to_owned()).is_none()
     }
 
-    /// Records that the replicas of these groups must not vote, and adds a mark beyond the missing
-    /// one.
+    /// Records that the local replicas of these groups must not vote, and writes a new mark with a
+    /// higher number than `missing`.
     pub(crate) async fn settle(
         &self,
         missing: Mark,

@@ -121,8 +121,8 @@ pub struct CellOptions {
     /// Opens the log of an additional drive. This is [`Log::open`], unless the caller runs those
     /// logs itself.
     pub open_log: LogOpener,
-    /// The seed for all of this peer's random numbers. `None` uses the system's source. Each start
-    /// needs a different seed, or IDs repeat.
+    /// The seed for this peer's random number generator. If `None`, the operating system's
+    /// randomness is used. Use a different seed on each startup to avoid generating duplicate IDs.
     pub seed: Option<u64>,
     /// The heartbeat and election intervals, which must be the same on all peers in a cell.
     pub timing: Timing,
@@ -290,7 +290,7 @@ pub enum OpenError {
         /// The missing file.
         file: String,
     },
-    /// The files for gossip or marks could not be read or written.
+    /// The gossip state file or the rollback detection (marks) file could not be read or written.
     #[error("{0}")]
     Memory(String),
     /// The transport failed to start.

@@ -72,7 +72,7 @@ pub(crate) struct PeerSurvey {
 /// The condition of a replica that has stopped for this reason.
 pub(crate) fn condition_after(failure: &Failure) -> ReplicaCondition {
     match failure {
-        // A replica is left closed only by a recovery that has failed.
+        // Treat a closed replica as rolled back. Only a failed recovery leaves a replica closed.
         Failure::Forgot(_) | Failure::Closed => ReplicaCondition::RolledBack,
         Failure::Diverged(_) => ReplicaCondition::Diverged,
         Failure::Damaged(_) | Failure::DiskFailed(_) => ReplicaCondition::Damaged,
@@ -80,7 +80,8 @@ pub(crate) fn condition_after(failure: &Failure) -> ReplicaCondition {
 }
 
 impl PeerState {
-    /// Decodes and carries out a [`RecoveryStep`]. The error is for the operator.
+    /// Decodes and executes a [`RecoveryStep`]. On failure, returns a message to show to the
+    /// operator.
     pub(crate) async fn recovery_step(&self, body: Bytes) -> Result<Bytes, String> {
         let step = wire::decode("recovery step", &body).map_err(|error| error.to_string())?;
         // Prevent replicas from being opened, moved or deleted during the step.

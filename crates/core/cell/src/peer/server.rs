@@ -18,7 +18,8 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Weak};
 use tokio::time::Instant;
 
-/// The maximum number of seeds, and of saved addresses, that are asked for revocations.
+/// The maximum number of addresses to query for revocations. The limit applies separately to seed
+/// addresses and saved addresses.
 const SOURCES_MAX: usize = 32;
 
 /// Receives messages from the transport.

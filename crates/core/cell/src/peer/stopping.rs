@@ -2,7 +2,7 @@
 
 use tokio::sync::watch;
 
-/// Returns when the value becomes true, or when the sender is gone.
+/// Waits until `stopping` becomes true or its sender is dropped.
 pub(crate) async fn stopped(stopping: &mut watch::Receiver<bool>) {
     let _ = stopping.wait_for(|stopping| *stopping).await;
 }

@@ -8,8 +8,8 @@ use skein_gossip::query::{Number, Value};
 const FACTS_MAX: usize = 32;
 /// The maximum name length, in bytes.
 const NAME_BYTES_MAX: usize = 64;
-/// The maximum total size of a host's attributes. Gossip carries 4 KiB, including the peer's own
-/// attributes.
+/// The maximum total size of the attributes that other programs publish for a host. Gossip allows 4
+/// KiB per host, which must also hold the peer's own attributes.
 const BYTES_MAX: usize = 3000;
 /// An upper bound on gossip's overhead per attribute, beyond the name and value.
 const OVERHEAD_BYTES: usize = 12;

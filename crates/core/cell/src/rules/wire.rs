@@ -168,9 +168,9 @@ pub(crate) struct RowCall {
 }
 
 impl RowCall {
-    /// Rejects a client's request that was checked against older permissions than this peer knows,
-    /// because the user may have lost the permission since. Other requests finish existing work or
-    /// keep the cell running, and proceed regardless of the user.
+    /// Rejects a client request if it was authorised against an older access list than this peer
+    /// has, because the user's permission may since have been revoked. Requests that finish
+    /// existing work or keep the cell running are exempt.
     pub(crate) fn check_access(&self, known: u64) -> Result<(), RequestError> {
         let is_for_a_client = self.request.begins()
             || matches!(

@@ -111,7 +111,7 @@ fn choose_by(listen: IpAddr, hailed: &[IpAddr], source: impl Fn(IpAddr) -> Optio
     let fits = |ip: &IpAddr| listen.is_ipv6() || ip.is_ipv4();
     let ways: Vec<(IpAddr, IpAddr)> =
         hailed.iter().filter_map(|to| Some((*to, source(*to).filter(fits)?))).collect();
-    // An address that other machines can reach is useful to more peers than a loopback address.
+    // Prefer a non-loopback address, so that peers on other machines can also connect.
     let abroad = ways.iter().find(|(_, ip)| !ip.is_loopback());
     if let Some((host, ip)) = abroad.or_else(|| ways.first()) {
         return AdvertisedAddr { ip: *ip, reason: Reason::Toward(*host) };

@@ -154,7 +154,8 @@ fn faults(look: &HealthInputs) -> Faults {
     }
     let named = state.begun_groups();
     let excluded = state.excluded_hosts();
-    // A peer that the others reject cannot tell whether they have a majority.
+    // Skip the quorum checks if the other peers reject this peer, because it then cannot determine
+    // whether they have a majority.
     for (group, hosts) in named.iter().filter(|_| !look.is_rejected) {
         let hosts = &(hosts - &excluded);
         let down: BTreeSet<HostId> =

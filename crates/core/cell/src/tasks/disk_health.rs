@@ -84,8 +84,8 @@ impl SlowDiskDetector {
         pace.typical.is_some_and(|typical| SLOW_MIN <= typical)
     }
 
-    /// Processes one observation: the speed of the disk, what the groups led here wait for, and
-    /// whether any group has continued without this disk.
+    /// Processes one observation: the disk's latency, what each group led by this peer is waiting
+    /// for in order to commit, and whether any group has made progress without this disk.
     fn look(&mut self, now: Instant, pace: DiskPace, waits: &[CommitWait], left_behind: bool) {
         self.count(pace, waits);
         let hangs = HANGS_AFTER <= pace.waiting;

@@ -15,7 +15,8 @@ use tokio::time::Instant;
 const PERIOD: Duration = Duration::from_millis(250);
 /// The timeout for one transaction.
 const WITHIN: Duration = Duration::from_secs(5);
-/// After this time, all expired rows are rescanned, because a table may have been restored.
+/// The interval after which the expiry scan restarts from the beginning, to find expired rows in
+/// tables that have since been restored.
 const START_AGAIN: Duration = Duration::from_secs(30);
 
 /// The job `expire-rows`.

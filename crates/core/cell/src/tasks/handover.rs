@@ -52,9 +52,9 @@ impl PeerState {
         let view = self.gossip.look();
         let bad_disk = view.peers.iter().filter(|(_, it)| it.bad_disk).map(|(host, _)| *host);
         let state = self.catalog_state();
-        // When a peer stops, its attributes disappear, including its drain state. A peer that has
-        // just started has not published its catalog version yet, and possibly not its drain state
-        // either.
+        // Avoid peers that have no published catalog version, because their drain state is unknown.
+        // A stopped peer's attributes disappear from gossip, and a peer that has just started may
+        // not have published its drain state yet.
         let runs = |host: &HostId| view.peers.get(host).is_some_and(|it| it.seen.is_some());
         let away = state.atlas.cohorts.iter().flat_map(skein_model::Cohort::hosts);
         let away = away.filter(|host| *host != self.me().host && !runs(host));
@@ -66,7 +66,8 @@ impl PeerState {
     /// entries. A peer that should not lead transfers to any suitable voter.
     pub(crate) async fn hand_over(&self, group: RaftGroupId, cohort: &Cohort, preferred: Option<HostId>) {
         let me = self.me();
-        // While the disk hangs, this peer cannot save the vote for a successor.
+        // Do not transfer leadership if this peer's disk is hung and the successor would need its
+        // vote, because the vote could not be persisted.
         let stuck = self.disk_health.hangs() && !cohort.others_suffice();
         if preferred == Some(me.host) || stuck {
             return;

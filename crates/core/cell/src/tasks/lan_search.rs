@@ -70,8 +70,8 @@ impl SearchLan {
         }
         self.due = Instant::now() + RELAXED;
         let unfound = match self.lan.ask().await {
-            // Finding no peers is not an error in this case, because unreachable members have their
-            // own alerts.
+            // Finding no peers is not an error if this peer is already in a cell or has found peers
+            // before. Unreachable members have their own alerts.
             Ok(found) if found.is_empty() && (is_in_cell || self.has_found) => None,
             Ok(found) => {
                 let hailed = hail(peer, found).await;

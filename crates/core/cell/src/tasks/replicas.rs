@@ -89,8 +89,8 @@ impl PeerState {
         let kept = self.kept(&state).await;
         for known in state.known_groups() {
             let wanted = known.hosts.contains(&me.host) || kept.contains(&known.group);
-            // If the catalog has a different directory registered for this host, the host must join
-            // first.
+            // Do not open replicas until this host has joined with its current directory. The
+            // catalog may still list a different directory for it.
             if !wanted || state.replica(me.host) != Some(me) {
                 continue;
             }
@@ -241,8 +241,8 @@ impl PeerState {
                         leads.and(replica.failure().map_or(Ok(()), Err))?;
                     }
                 }
-                // The other drives continue to serve their rows, and an alert reports the
-                // unavailable replicas.
+                // Start without this replica. The other drives continue to serve their rows, and an
+                // alert reports the unavailable replicas.
                 None if self.drive_set.table().placed.contains_key(&facts.group) => {}
                 None if self.has_lost_the_only_copy(facts.group).await => {}
                 None => self.open_on_its_drive(facts.group).await.map(drop)?,
@@ -338,10 +338,12 @@ impl PeerState {
             return Ok(true);
         }
         match state.ended.get(&group) {
-            // The group may need this replica's vote to elect a leader that can report the lineage.
+            // The group's lineage has not been reported yet. Keep a readable replica, because its
+            // vote may be needed to elect a leader that can send the report.
             Some(None) => self.stored_lineage(group).await.map(|own| own.is_none()),
             Some(Some(committed)) => self.is_superseded(group, committed).await,
-            // A resharding that would have used the group was cancelled, or it ended long ago.
+            // The catalog has no record of the group: either it belonged to a cancelled resharding,
+            // or it was retired long ago.
             None => Ok(!self.has_diverged(RaftGroupId::CATALOG)),
         }
     }
@@ -409,7 +411,8 @@ impl PeerState {
                 }
             }
         };
-        // The local atlas may be stale, and this host may have been added back in the meantime.
+        // Fetch the latest catalog, because the local atlas may be stale and this host may have
+        // been added back to the cohort.
         let Ok(state) = self.catalog.read_linearizable(Instant::now() + ASK_WITHIN).await else {
             return Ok(false);
         };

@@ -482,8 +482,8 @@ impl PeerState {
                 return Err(Interrupted::Anew);
             }
             if closed.is_some_and(|since| FROZEN_FOR <= since.elapsed()) {
-                // A pending transaction cannot finish, perhaps because it needs a third cohort. It
-                // must not block other transactions.
+                // A pending transaction is stuck, perhaps waiting for a third cohort. Postpone the
+                // cutover so that the paused transactions can run.
                 self.waits(slice_move.to, Some("multi-cohort transactions to finish".to_owned()));
                 turn = None;
                 tokio::time::sleep(LET_IN_FOR).await;
@@ -519,8 +519,8 @@ impl PeerState {
                 tokio::time::sleep(backlog.rest(chunk.behind, began.elapsed(), Instant::now())).await;
                 continue;
             }
-            // The cutover immediately follows the freeze, and must not be delayed by a pending
-            // transaction.
+            // Pause this cohort's transactions before requesting the freeze. The cutover must
+            // follow the freeze immediately, without waiting for a pending transaction.
             closed.get_or_insert_with(Instant::now);
             match cohort.pause_transactions(Slice::ALL, step_deadline()).await {
                 Ok(()) => {

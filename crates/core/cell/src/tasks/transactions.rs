@@ -102,8 +102,8 @@ impl Plan {
     fn of(peer: &PeerState, routes: &Routes, mut tx: Transaction, owner: u64) -> Result<Plan, RequestError> {
         let admission = routes.state.admit(&mut tx.ops);
         let anchor = routes.place_at(tx.id.anchor())?;
-        // All transactions order cohorts the same way. Group IDs are stable, unlike atlas
-        // positions.
+        // Sort the cohorts by group ID so that all transactions use the same order. Atlas positions
+        // are unsuitable because they can change.
         let mut ops: BTreeMap<RaftGroupId, (Place, Vec<u32>)> =
             BTreeMap::from([(anchor.group, (anchor.clone(), Vec::new()))]);
         for (at, op) in tx.ops.iter().enumerate() {
@@ -159,7 +159,8 @@ impl Plan {
                 let (fingerprint, division) = (self.fingerprint, self.division);
                 let begin = Begin { tx, fingerprint, attempt, division, stage };
                 let timeout = if patient { Duration::MAX } else { FIRST_TIMEOUT };
-                // Longer than any deadline, but short enough to add to an instant without overflow.
+                // Cap the timeout at an hour, which exceeds any deadline but can be added to an
+                // `Instant` without overflow.
                 (to, RowRequest::Begin { begin, timeout: timeout.min(Duration::from_secs(3600)) })
             }
             Send::GiveUp { to, attempt } => {
@@ -274,8 +275,8 @@ async fn coordinate(
             NextStep::Wait => {}
             NextStep::Follow => {
                 probe::reached(Probe::Followed);
-                // The remaining replies belong to an attempt that this coordinator must not
-                // continue.
+                // Discard the outstanding requests, because they belong to an attempt that this
+                // coordinator must not continue.
                 under_way.clear();
                 next = follow(peer, &plan, &mut core, trying).await;
                 continue;

@@ -38,7 +38,8 @@ async fn a_job_of_the_leader_moves_with_the_leadership_and_ends_with_its_peer() 
     let first = running(&peers)[0];
     peers.cell(first).admin().drain(true);
     peers.until("another peer runs it", |peers| matches!(running(peers)[..], [it] if it != first)).await;
-    // References are held by the test, three jobs and one running step.
+    // Expect five references to the token: one from the test, three from the jobs and one from the
+    // running step.
     assert_eq!(Arc::strong_count(&token), 5);
     peers.stop().await;
     assert_eq!(Arc::strong_count(&token), 1);

@@ -144,8 +144,8 @@ impl Cohort {
                 // Index updates and trigger events can make the transaction too large. Retry with
                 // fewer rows.
                 Err(RequestError::TooLarge { .. }) if 1 < ops.len() => at_once = ops.len() / 2,
-                // The transaction cannot be rejected, because each of its operations can be
-                // skipped.
+                // There is no need to check for a rejection, because an operation whose condition
+                // fails is simply skipped.
                 written => rest = written.map(|_| &rest[ops.len()..])?,
             }
         }

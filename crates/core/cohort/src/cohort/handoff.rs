@@ -271,7 +271,8 @@ impl Cohort {
         let worked = began.elapsed();
         let read = read.map_err(|e| RequestError::DiskFailed { detail: e.to_string() })?;
         let read = read.map_err(|e| self.rows_error(e))?;
-        // A snapshot may have replaced the rows during the read, which also drops the change log.
+        // Check the change log again. If a snapshot replaced the rows during the read, the change
+        // log has been dropped and this check fails.
         self.check_change_log(given, change_log)?;
         self.inner.shared.change_logs.read(change_log, &start, read.next.as_ref(), since, logged);
         let load = Load { bytes: read.bytes.len(), logged: read.rows, worked };

@@ -180,8 +180,8 @@ impl Cohort {
         let locks = shared.locks();
         let now = Instant::now();
         let aged = |(intent, since): &(Arc<PreparedTx>, Instant)| {
-            // The true age is unknown for transactions that began before this replica became
-            // leader.
+            // For a transaction that began before this replica became leader, the true age is
+            // unknown, so measure from the start of the leadership period.
             let since = (*since).max(leadership.since);
             Undecided { intent: intent.clone(), age: now.saturating_duration_since(since) }
         };

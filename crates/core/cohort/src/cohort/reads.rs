@@ -176,7 +176,8 @@ impl Cohort {
                 Ok(Ok(())) if Instant::now() < deadline => tokio::time::sleep(CONFIRM_PAUSE).await,
                 Ok(Err(GroupError::NotLeader { leader })) => return Err(RequestError::NotLeader { leader }),
                 Ok(Err(GroupError::Stopped(_))) if reads_alone(shared, group) => return Ok(()),
-                // The other replicas may have elected a leader that this replica cannot reach.
+                // Leadership could not be confirmed, so have the caller try another replica. The
+                // others may have elected a leader that this replica cannot reach.
                 Ok(_) | Err(_) => return Err(RequestError::NotLeader { leader: None }),
             }
         }

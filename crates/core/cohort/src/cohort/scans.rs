@@ -237,8 +237,9 @@ impl Scan {
         self.next.as_ref()
     }
 
-    /// Returns the next versions, up to roughly `budget`. The result is empty only at the end.
-    /// Larger chunks are read on the blocking pool, so that a long scan does not delay writes.
+    /// Returns the next row versions, up to roughly `budget`. An empty result means that the scan
+    /// is complete. Larger chunks are read on the blocking pool, so that a long scan does not delay
+    /// writes.
     pub async fn next(&mut self, budget: ChunkBudget) -> Result<Vec<ScanRow>, RequestError> {
         while let Some(from) = self.next.clone() {
             let (rows, spec) = (self.rows.clone(), self.spec.clone());

@@ -129,8 +129,8 @@ impl ProposerState {
 
 /// The result of waiting for a permit to propose.
 enum ProposalPermit {
-    /// Granted: immediately, or after an entry in flight was completed. The duration is the time
-    /// since that entry was proposed.
+    /// The permit was granted. If the task had to wait for an in-flight entry to complete, the
+    /// duration is the time since that entry was proposed.
     Granted(OwnedSemaphorePermit, Option<Duration>),
     /// In-flight entries are waiting for space in the store, which may take arbitrarily long.
     StoreFull,
@@ -177,8 +177,8 @@ impl Proposer {
                 }
                 self.shared.backlog.begins(batch.front().map(|request| request.arrived));
             }
-            // The first of many requests wakes this task. Yielding lets other clients that are
-            // ready submit theirs, so that they share the entry.
+            // This task wakes as soon as the first request arrives. Yield so that other ready
+            // clients can submit their requests in time for the same entry.
             if !self.state.commit_delay.is_one() {
                 tokio::task::yield_now().await;
             }
@@ -202,8 +202,8 @@ impl Proposer {
                     continue;
                 }
             };
-            // More requests may have arrived while earlier entries were being written. They share
-            // this entry.
+            // Add any requests that arrived while earlier entries were being written, so that they
+            // share this entry.
             fill(&mut batch, &mut requests);
             let before = batch.len();
             let beside = in_flight.available_permits() + 1 < self.in_flight_max;

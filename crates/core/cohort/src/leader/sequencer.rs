@@ -89,7 +89,8 @@ impl Observed {
 pub struct Changed {
     /// The result for the stored value, if there is one.
     of_stored: Option<Result<Value, PatchFault>>,
-    /// The result for a missing row, if the row is missing or may expire.
+    /// The result of applying the patch to a missing row. Set if the row does not exist or may
+    /// expire.
     of_missing: Option<Result<Value, PatchFault>>,
     /// The log space to reserve in addition to the patch itself, in bytes.
     bytes: usize,

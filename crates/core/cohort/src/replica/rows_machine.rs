@@ -133,9 +133,9 @@ impl RowsMachine {
                 decide(&mut changes, decision, entry.ceiling);
             }
         }
-        // Use the same order as if the entries were applied individually. An out-of-order version
-        // is treated as a replay onto a store that is ahead, which requires searching the row's
-        // history.
+        // Sort by timestamp, to match the order in which the entries would be applied individually.
+        // The store treats an out-of-order version as a log replay over newer data, and must then
+        // search the row's history.
         changes.commits.sort_by_key(|commit| commit.time);
         if let Some(latest) = changes.commits.iter().map(|commit| commit.time).chain(steps.prepared()).max() {
             self.shared.raise_exposed(latest);

@@ -388,7 +388,8 @@ impl Shared {
             leader_state.clock.saw_ceiling(rows.meta().ceiling);
             std::mem::replace(&mut leader_state.rows, rows)
         };
-        // Changes that the snapshot includes were not recorded, so the change logs are incomplete.
+        // Drop the change logs. They are incomplete, because they did not record the changes
+        // contained in the snapshot.
         self.change_logs.clear();
         self.give_up(u64::MAX, "a snapshot replaced the replica's data");
         old

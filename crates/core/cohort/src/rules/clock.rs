@@ -218,8 +218,8 @@ impl CohortClock {
             return ReadAt::AfterEntry { time: self.cut, sequence };
         }
         if let Some((_, first)) = self.outstanding.front() {
-            // No timestamp was ever promised. The ceiling of zero is older than all kept history,
-            // so a scan at it would fail.
+            // If no timestamp has ever been promised, raise the ceiling first. It is still zero,
+            // which precedes all retained history, so a scan at that timestamp would fail.
             if self.ceiling == TxClock::ZERO && wait == Wait::ForAll {
                 return ReadAt::RaiseCeiling { time: first.prev() };
             }

@@ -55,7 +55,8 @@ pub enum Outcome {
     Committed(TxClock),
     /// Not written, because the rows did not satisfy the conditions.
     Refused(Refusal),
-    /// Not written, because a client or a coordinator asked for an abort first.
+    /// The transaction wrote nothing, because a client or coordinator aborted it before it could
+    /// commit.
     Aborted,
 }
 

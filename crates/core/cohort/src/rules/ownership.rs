@@ -101,7 +101,7 @@ pub struct SliceImport {
     pub epoch: u64,
     /// All writes at or before this timestamp have been copied.
     pub since: TxClock,
-    /// The value of `since` after the current pass over the exporter's rows.
+    /// The value that `since` will take when the current pass over the exporter's rows completes.
     pub floor: TxClock,
     /// The position at which the current pass resumes; empty at the start of a pass.
     pub at: Bytes,

@@ -29,7 +29,7 @@ pub(crate) fn recorded(
 }
 
 /// A hash of the transaction's operations, which detects reuse of an ID for a different
-/// transaction. Never zero, which stands for "not compared".
+/// transaction. The result is never zero, because a zero fingerprint disables the comparison.
 pub fn fingerprint(tx: &Transaction) -> u64 {
     let request = |expect: &Expect| if let Expect::StandsFor(digest) = expect { Some(*digest) } else { None };
     if let Some(digest) = tx.ops.first().and_then(|op| op.expect.iter().find_map(request)) {

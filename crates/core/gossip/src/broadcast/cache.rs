@@ -25,8 +25,8 @@ pub struct Kept {
     came: u32,
     /// The neighbours to which the broadcast was forwarded on arrival.
     pub pushed: LinkSet,
-    /// The neighbours that have been sent the broadcast on request, for the first and second time
-    /// respectively.
+    /// The neighbours that have been sent the broadcast on request: at least once (index 0) and
+    /// twice (index 1).
     pub given: [LinkSet; 2],
     channel: Channel,
     path: u8,
@@ -173,8 +173,8 @@ impl Cache {
         }
     }
 
-    /// The expiry time of the oldest broadcast. An eighth is added to the retention time, so that
-    /// several broadcasts expire together.
+    /// The expiry time of the oldest broadcast. The retention time is extended by one eighth, so
+    /// that a single wake-up can remove several broadcasts.
     #[inline]
     pub fn due(&self, age: Duration) -> Option<Time> {
         let age = age.min(AGE_MAX);

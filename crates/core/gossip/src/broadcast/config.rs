@@ -29,9 +29,9 @@ pub enum Start {
 pub enum Keying {
     /// One tree per origin incarnation.
     Origin,
-    /// One tree per sequence of the last 1 to 4 peers that a message passed ("the path is the
-    /// key"). This is an experimental alternative for comparison with [`Keying::Origin`]; all peers
-    /// must use the same setting.
+    /// One tree for each distinct path, where a path consists of the last 1 to 4 peers that relayed
+    /// the message. This is an experimental alternative for comparison with [`Keying::Origin`]; all
+    /// peers must use the same setting.
     LastPeers(u8),
 }
 

@@ -77,7 +77,8 @@ impl Broadcast {
             }
         }
         if gossip.hops == u8::MAX {
-            // The broadcast is looping between peers that see more origins than they can track.
+            // A broadcast reaches the hop limit if it is looping. This happens when peers see more
+            // origins than their duplicate detection can track.
             return Err(Refused::Implausible("the broadcast exceeds the hop limit"));
         }
         let path = match self.config.keying {
@@ -104,7 +105,8 @@ impl Broadcast {
         if !is_news {
             bump(&mut self.counters.duplicates);
             self.needs_no_announcement(from, short);
-            // A duplicate from the parent is normal if this peer has just switched to it.
+            // Do not prune the parent. A duplicate from the parent is normal just after this peer
+            // has switched parents.
             if !supplied && self.trees.get(short.tag).is_none_or(|tree| tree.parent != Some(from)) {
                 self.prune(from, short, cx);
             } else {
@@ -151,8 +153,9 @@ impl Broadcast {
             None => Default::default(),
         };
         let (key, onward) = self.onward_path(&gossip, from.is_none());
-        // An origin with no children has only new neighbours, so it must build a new tree.
-        // Otherwise the broadcast would not be sent until a neighbour requested it.
+        // Also build a new tree if this peer is the origin and its tree has no children left, which
+        // means that all its neighbours are new. Otherwise the broadcast would not be sent until a
+        // neighbour requested it.
         let fresh = self.trees.get(key).is_none_or(|tree| from.is_none() && tree.children.is_empty());
         let mut scouts = LinkSet::default();
         let mut eager = LinkSet::default();

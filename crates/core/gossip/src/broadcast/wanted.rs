@@ -1,5 +1,5 @@
-//! Plumtree's missing messages, which were announced and have not arrived: which neighbours have
-//! them, which were asked, and when to retry.
+//! Tracks Plumtree's missing messages, which have been announced but not received. For each
+//! message, it records which neighbours have it, which have been asked for it, and when to retry.
 
 use super::message::Short;
 use crate::links::{Link, LinkSet};

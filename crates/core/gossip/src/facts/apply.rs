@@ -18,7 +18,8 @@ use std::cmp::Ordering;
 struct Back {
     /// Items that the neighbour lacks.
     items: Vec<Item>,
-    /// The local versions from which to request changes, for deltas whose base is missing.
+    /// The hash position and local version of each record whose delta could not be applied because
+    /// its base version is missing. The neighbour is asked for the changes since the local version.
     have: Vec<(u64, Version)>,
 }
 
@@ -268,7 +269,7 @@ impl Facts {
         Ok(())
     }
 
-    /// Rejects a version that an owner last seen at `known` cannot have reached.
+    /// Rejects a version that is implausibly far ahead of `known`, the owner's last known version.
     fn plausible_leap(&self, known: Version, version: Version) -> Result<(), Refused> {
         let leap = match version.incarnation.checked_sub(known.incarnation) {
             None => true,

@@ -45,8 +45,8 @@ pub struct FactsConfig {
     /// The maximum total size of the items in one response, in bytes. Sensible values: 8 to 128
     /// KiB.
     pub chunk_bytes: usize,
-    /// Ranges with at most this many elements are listed, larger ones are split. Sensible values: 2
-    /// to 16.
+    /// During an exchange, a range with at most this many elements is listed in full, and a larger
+    /// range is split into subranges. Sensible values: 2 to 16.
     pub list_max: usize,
     /// The bandwidth limit for exchanges with one neighbour, in bytes per second, counting both
     /// directions. Bursts of four times this amount are allowed. Sensible values: 256 KiB to 16

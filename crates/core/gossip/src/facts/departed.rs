@@ -215,7 +215,8 @@ impl Departed {
         Some(Due::Gone(host, version))
     }
 
-    /// Whether it is time to probe the next peer; if so, the next turn is scheduled.
+    /// Returns whether the next round-robin probe is due. If so, also schedules the following
+    /// probe.
     pub fn take_turn(&mut self, now: Time, config: &FactsConfig, rng: &mut dyn Rng) -> bool {
         let due = self.turn.is_some_and(|turn| turn <= now);
         if due || self.turn.is_none() {

@@ -14,7 +14,8 @@ use skein_model::HostId;
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
-/// The number of elements above which the 256 sums are maintained; they take 2 KiB.
+/// The element count above which the sums of 256 ranges are maintained incrementally. These sums
+/// use 2 KiB.
 const BUCKETS_FROM: usize = 256;
 
 /// The position in the hash space (*place*) of a peer's record: a bijective hash of its ID (the

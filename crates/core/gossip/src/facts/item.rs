@@ -49,7 +49,8 @@ pub enum Item {
         /// The changed entries.
         changes: Bytes,
     },
-    /// A peer left, or cannot be reached and has published nothing after this version.
+    /// A report that a peer has left, or that it is unreachable and has published nothing since
+    /// this version.
     Gone {
         /// The peer.
         host: HostId,

@@ -110,7 +110,8 @@ impl Pace {
         self.talk.is_some_and(|(with, at)| with != link && now.since(at) < config.retry / 2)
     }
 
-    /// Records the start of an exchange and schedules the next one, in case it finds differences.
+    /// Records the start of an exchange, and schedules a follow-up in case this exchange finds
+    /// differences.
     pub fn opened(&mut self, link: Link, now: Time, config: &FactsConfig) {
         self.last = Some(now);
         (self.talk, self.unanswered) = (Some((link, now)), true);

@@ -89,8 +89,8 @@ impl Facts {
                     self.pace.again(link, cx.now, &self.config);
                     return Ok(());
                 }
-                // If both sides start an exchange at the same moment, only one of them continues;
-                // both would find the same differences.
+                // If both sides start an exchange at the same time, use the peer IDs to choose
+                // which exchange continues, because both would find the same differences.
                 if self.pace.is_asking(link, cx.now, &self.config) && cx.me.id < from.id {
                     return Ok(());
                 }

@@ -184,8 +184,8 @@ impl Record {
         self.facts().find(|(its, _)| *its == key).map(|(_, value)| value)
     }
 
-    /// The record after applying `changes` (a checked body), which must cover everything since this
-    /// record's version or an earlier one.
+    /// Returns the record with `changes` applied. `changes` must be a validated body that includes
+    /// at least every change made since this record's version.
     pub fn after(&self, version: Version, floor: u64, changes: &[u8]) -> Record {
         let mut body = Writer::bare(self.body.len() + changes.len());
         let (mut ours, mut theirs) = (self.entries().peekable(), entries(changes).peekable());

@@ -18,7 +18,8 @@ pub enum Standing {
     Healthy,
     /// The peer is unreachable from some other peers.
     Suspected,
-    /// Enough peers have failed to reach the peer that it temporarily receives no requests.
+    /// The peer temporarily receives no requests, because enough other peers have failed to reach
+    /// it.
     Avoided,
 }
 
@@ -80,8 +81,8 @@ impl Facts {
     }
 }
 
-/// Ignores a value that is not an address, so that a peer with another format cannot corrupt the
-/// directory.
+/// Parses a service address. Returns `None` for any other value, so that a peer that uses a
+/// different format cannot corrupt the service directory.
 fn read_addr(value: &[u8]) -> Option<Addr> {
     let mut reader = Reader::over(Bytes::copy_from_slice(value));
     let addr = reader.addr("a service's address").ok()?;

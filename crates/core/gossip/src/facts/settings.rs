@@ -2,8 +2,8 @@
 //! version wins.
 //!
 //! A deleted setting keeps its name and version forever, because even a peer that has been offline
-//! for a year must learn of the deletion, and there are few settings. Deleted settings therefore
-//! count towards the limits, and recreating one needs no additional slot.
+//! for a year must learn of the deletion. This is affordable because there are few settings.
+//! Deleted settings count towards the limits, and recreating one needs no additional slot.
 
 use super::forest::{Element, Forest, mix};
 use super::item::{Item, SETTING_KEY_BYTES_MAX};

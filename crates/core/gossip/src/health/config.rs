@@ -20,8 +20,8 @@ pub struct HealthConfig {
     pub avoid_first: Duration,
     /// The maximum time for which a peer is avoided; 1 min to 1 h.
     pub avoid_max: Duration,
-    /// How long a peer stays on probation; if there are no accusations, it is healthy after that.
-    /// 10 s to 2 min.
+    /// How long a peer stays on probation; 10 s to 2 min. A peer that is not accused during this
+    /// period becomes healthy.
     pub try_for: Duration,
     /// How long a peer must be healthy before its past failures and refutations are forgotten; 2
     /// min to 1 h.

@@ -1,5 +1,5 @@
-//! The address book, which extends HyParView's passive view: a few hundred contacts, two bytes each
-//! if they are in one network and on the same port.
+//! The address book, which extends HyParView's passive view. It holds a few hundred contacts, which
+//! take two bytes each if they share a network and port.
 //!
 //! The book is one list with three sections, `| passive | idle | doubtful |`. The first is
 //! HyParView's passive view, which holds recently learnt contacts. Contacts displaced from it move

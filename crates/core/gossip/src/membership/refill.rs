@@ -115,9 +115,9 @@ impl Membership {
         let wait = if urgent { Duration::ZERO } else { self.config.dial_wait };
         let at = self.refill.at.unwrap_or(step.now + wait);
         let at = if urgent && self.refill.round == 0 && !self.refill.exhausted { step.now } else { at };
-        // After a neighbour failure, wait for the full walk timeout only if a single link is
-        // missing. If there was no failure, the overlay is still settling after startup, and
-        // dialling would disrupt it.
+        // If a neighbour has failed and more than one link is missing, start the next round without
+        // waiting for the walks to time out. If no neighbour has failed, keep waiting: the overlay
+        // is still settling after startup, and dialling would disrupt it.
         let walking = self.refill.round > 0 && self.refill.by == By::Walking;
         let overtaken = walking && self.refill.deaths > 0 && links + 1 < active;
         let at = if overtaken && !self.refill.exhausted { step.now } else { at };

@@ -228,7 +228,8 @@ impl Membership {
             return self.call_survivors(step);
         }
         self.shuffle.mend_at = step.now + self.config.mend_wait.mul_f64(step.rng.random_range(0.75..1.25));
-        // If all peers fit into a passive view, a move gains nothing.
+        // Skip scheduled moves if all contacts fit in the passive view, because moving has no
+        // benefit in such a small overlay.
         let moves = self.shuffle.moves > 0 && self.book.len() > self.config.passive;
         let doubted = self.book.doubted();
         if doubted == 0 && !moves || self.links.len() < self.config.active {

@@ -8,11 +8,11 @@ use crate::links::{Link, LinkSet};
 use rand::RngExt;
 use std::time::Duration;
 
-/// A walk that reaches one of the joiner's neighbours must continue. To allow for this, a walk may
-/// end this many hops early.
+/// A random walk may end when it has this many hops left. A walk cannot end at one of the joining
+/// peer's existing neighbours, so the spare hops let it continue to another peer.
 const SPARE_HOPS: u8 = 2;
 
-/// A link younger than this is the last to be dropped as surplus.
+/// Links younger than this are chosen last when a peer drops surplus links.
 const YOUNG: Duration = Duration::from_secs(2);
 
 impl Membership {

@@ -97,7 +97,8 @@ impl Membership {
         if word.broken > 0 && clock(now).wrapping_sub(word.broken_at) > CAUTION.as_millis() as u32 {
             word.broken = 0;
         }
-        // While this peer is short of links, a false referral cannot displace an existing link.
+        // Waive the limit on unproven neighbours while this peer is short of links, because a false
+        // referral then cannot displace an existing link.
         let lacking = self.links.len() < self.config.active;
         word.broken < BROKEN_MAX && (lacking || self.unproven.len() < (self.config.active / 2).max(1))
     }

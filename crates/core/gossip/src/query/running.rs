@@ -49,7 +49,8 @@ pub(super) struct Running {
     pub(super) up: Up,
     pub(super) children: Vec<Child>,
     pub(super) partial: Partial,
-    /// Whether the partial result was sent. It is kept in case the parent disconnects.
+    /// Whether the partial result has been sent. The result is retained so that it can be resent if
+    /// the parent disconnects.
     pub(super) answered: bool,
     /// When to respond with the results received so far.
     pub(super) due: Time,

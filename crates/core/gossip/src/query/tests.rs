@@ -95,8 +95,8 @@ fn what_comes_after_the_deadline_is_neither_waited_for_nor_silently_left_out() {
 
 #[test]
 fn the_children_of_a_parent_that_died_after_their_answers_are_counted_once() {
-    // A chain of five peers. The middle one dies at each possible millisecond: before, during and
-    // after its own response.
+    // Build a chain of five peers, and kill the middle peer one millisecond later in each
+    // iteration. This covers failures before, during and after its response.
     for at in 0..500 {
         let mut world = World::new(5, 2, 9);
         world.notice = ms(50);

@@ -16,8 +16,8 @@ const HONEST: [u32; 4] = [3, 4, 5, 6];
 /// Peers with this number or higher do not exist.
 const NOBODY: u32 = 1_000_000;
 
-/// Peer 1, whose neighbours are the malicious peer and four honest ones, and the messages that it
-/// sent.
+/// The peer under attack (peer 1) and the messages that it has sent. It has one malicious neighbour
+/// and four honest neighbours.
 struct Victim {
     node: GossipNode,
     now: Time,

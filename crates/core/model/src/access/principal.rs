@@ -312,8 +312,8 @@ impl Principal {
         false
     }
 
-    /// The first granted range that does not end before the key, falling back to the first granted
-    /// range.
+    /// Returns the granted range nearest to the key: the first range that does not end before the
+    /// key or, if there is none, the first granted range.
     fn nearest(&self, right: RowPermission, table: TableRef, key: &[u8]) -> Option<KeyRange> {
         let ranges = || self.user.grants.iter().flat_map(|it| it.ranges(right, table));
         let ahead = ranges().filter(|range| range.end.as_ref().is_none_or(|end| key < end)).min();

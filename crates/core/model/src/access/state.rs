@@ -282,7 +282,8 @@ impl AccessState {
         Ok(AccessState { list_version: next.version, list, names, numbers, ..next })
     }
 
-    /// Adds a token to a user, and limits the validity of the token that it replaces.
+    /// Adds a token to a user. If the new token replaces an old token, also limits how long the old
+    /// token remains valid.
     pub fn add_token(&self, new: &NewToken, now: TxClock) -> Result<AccessState, AccessRefusal> {
         let NewToken { id, user, hash, ends, replaces } = new;
         let number = self.number(user)?;

@@ -306,7 +306,8 @@ impl Plan<'_> {
     }
 
     /// Finds the best peer swap between two cohorts, one of which is on the most or least loaded
-    /// site. A swap helps when moving either cohort alone would overshoot.
+    /// site. A swap helps when moving either cohort alone would transfer too much data to improve
+    /// the balance.
     fn best_trade(&self) -> Option<[Exchange; 2]> {
         let off = |site: &usize| self.load[*site] / self.fair[*site];
         let fullest = (0..self.sites.len()).max_by(|a, b| off(a).total_cmp(&off(b)))?;

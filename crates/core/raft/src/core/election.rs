@@ -239,12 +239,14 @@ impl Core {
     fn campaign_due(&self, now: Instant) -> (Instant, Instant) {
         let again = self.campaigned.map(|at| at + self.timing.campaign_spread);
         if self.is_free() {
-            // A sole voter needs no other votes, and no other replica can have been elected.
+            // A sole voter need not wait for an election timeout, because it needs no other votes
+            // and no other replica can have been elected.
             let due = again.unwrap_or(self.origin);
             return (due.min(now), due);
         }
         let leader = self.heard_leader.map(|at| at + self.timing.lease);
-        // The candidate that got the vote is given a short time to win its election.
+        // After granting a vote, give that candidate a short time to win before starting a
+        // competing election.
         let candidate = self.heard_candidate.map(|at| at + self.timing.campaign_spread / 2);
         let free = leader.max(candidate).max(self.bound_until).max(again).unwrap_or(self.origin);
         (free, free + self.election_timeout)

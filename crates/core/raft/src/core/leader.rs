@@ -125,10 +125,11 @@ impl Core {
     /// Appends a blank entry if this replica is the leader, all its entries are committed, and a
     /// voter is unresponsive.
     ///
-    /// The unresponsive voter could later form a majority with a copy of this replica that was
-    /// restored from a snapshot. A follower detects this only if it knows of a committed entry that
-    /// the snapshot lacks. If the leader fails immediately after committing its last entry,
-    /// followers never learn that the entry was committed.
+    /// The blank entry helps to detect a rollback. If this replica is later restored from a machine
+    /// snapshot, it could form a majority with the unresponsive voter. Another follower can detect
+    /// that only if it knows of a committed entry that the snapshot lacks. The last write alone may
+    /// not be enough: if the leader fails immediately after committing it, followers never learn
+    /// that it was committed.
     pub(crate) fn write_if_degraded(&mut self, now: Instant) {
         let Role::Leader(leading) = &self.role else { return };
         let is_silent = |voter| {
@@ -295,8 +296,8 @@ impl Core {
         self.stamp
     }
 
-    /// When a majority last responded. Returns `None` until that is two lease periods ago, at which
-    /// point another replica may be better placed to lead.
+    /// Returns the time at which a majority last responded, if that was at least two lease periods
+    /// ago. After such a long silence, another replica may be better placed to lead.
     fn without_majority_since(&self, now: Instant) -> Option<Instant> {
         let Role::Leader(leading) = &self.role else { return None };
         let heard = match self.acked() {

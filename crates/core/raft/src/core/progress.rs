@@ -156,7 +156,8 @@ impl Progress {
                 self.state = ProgressState::Stream;
                 self.next = received;
             }
-            // A message was lost, and no later message has revealed the gap.
+            // The follower is still missing entries after the timeout, so resend them. A message
+            // was lost, and no later append has revealed the gap.
             ProgressState::Stream
                 if received < self.next
                     && self.last_sent.is_none_or(|sent| sent + election_timeout <= now) =>

@@ -41,8 +41,8 @@ impl<M: Machine> Group<M> {
             // This barrier does not cover readers that arrive later, so they must wait for the next
             // one.
             locked(&barriers.next).take();
-            // A full disk can delay applying acknowledged entries. Time out, so that this barrier
-            // does not block other readers for as long.
+            // Use a timeout, because a full disk can delay applying acknowledged entries, and this
+            // barrier would block other readers for the whole delay.
             let asked = tokio::time::timeout(2 * group.inner.timing.lease, group.read_barrier()).await;
             sender.send_replace(asked.ok());
         });

@@ -29,9 +29,9 @@ pub enum CopyRate {
     Bytes(u64),
 }
 
-/// The maximum number of snapshots sent at the same time. They share the rate. A receiver that
-/// waits too long for a chunk treats the stream as broken and starts again, so with too many
-/// snapshots none would finish.
+/// The maximum number of concurrent snapshot transfers. They share one rate limit, and a receiver
+/// that waits too long for a chunk treats the stream as broken and starts again. With too many
+/// transfers, none would ever finish.
 const COPIES_MAX: usize = 4;
 /// The measurement window between two rate adjustments.
 const WINDOW: Duration = Duration::from_millis(100);

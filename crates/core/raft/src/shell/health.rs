@@ -6,7 +6,8 @@ use std::fmt;
 use std::sync::{Arc, OnceLock};
 use tokio::sync::watch;
 
-/// Why a replica has stopped permanently. A restart determines which data survived.
+/// The reason that a replica has stopped permanently. Which data survived is not known until the
+/// next restart.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Failure {
     /// Stored data failed an integrity check.

@@ -219,8 +219,8 @@ impl<M: Machine> Receiver<M> {
                 Piece::End => return Ok(()),
                 Piece::Chunk { bytes, next } => {
                     let length = bytes.len() as u64;
-                    // A partly written chunk cannot be written again, so the whole snapshot starts
-                    // again.
+                    // A partly written chunk cannot be retried, so a write error restarts the whole
+                    // snapshot transfer.
                     staged.write(bytes).await.map_err(|e: MachineError| Cut::ForGood(e.to_string()))?;
                     *position = next;
                     *arrived += length;

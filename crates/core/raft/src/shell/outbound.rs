@@ -141,7 +141,8 @@ impl<M: Machine> Outbound<M> {
         engine.update(|core, _| core.snapshot_ended(to.replica_id, sent.ok()));
     }
 
-    /// Returns the end of the snapshot once the follower has installed it.
+    /// Sends one snapshot. Once the follower has installed it, returns the log position at which
+    /// the snapshot ends.
     async fn send_one(&self, engine: &Engine, machine: &M, to: Member, term: u64) -> Result<u64, String> {
         let turns = self.throttle.as_ref().and_then(|throttle| throttle.turns());
         // The semaphore is never closed.

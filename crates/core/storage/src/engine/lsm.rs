@@ -434,8 +434,9 @@ impl LsmShared {
         let (buffer, unflushed) = (self.core.write_buffer_full(), self.core.unflushed());
         let trouble = lock(&self.trouble).clone();
         match trouble {
-            // The flush will be retried; until then, the entries stay in memory. A temporarily
-            // reduced write buffer does not lower this limit.
+            // The flush failed and will be retried. Until then, keep accepting writes in memory, up
+            // to twice the write buffer size. This limit does not shrink when the write buffer is
+            // temporarily reduced.
             Some(_) if unflushed < buffer.saturating_mul(2) => Ok(true),
             Some((_, true)) => Err(EngineError::Full { what: shown(&self.dir_guard.dir) }),
             Some((why, false)) => Err(EngineError::Io {
@@ -470,8 +471,8 @@ impl LsmShared {
         })
     }
 
-    /// Like [`LsmShared::wait_for_room`], for async tasks. The next write does not wait again; it
-    /// returns the error, if there is one.
+    /// Like [`LsmShared::wait_for_room`], but for async tasks. The next write does not stall again.
+    /// Any error is returned by that write rather than by this method.
     async fn room(self: Arc<Self>) {
         let narrowed = async {
             while let progress = self.core.progressed()

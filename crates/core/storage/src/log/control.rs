@@ -56,7 +56,8 @@ pub(super) struct ControlFile {
 
 /// The result of reading the control file.
 pub(super) enum ControlRead {
-    /// The control file is missing or contains only zeros, so no log was ever created here.
+    /// The control file is missing or contains only zeros, so no log was ever created in this
+    /// directory.
     Nothing,
     Control {
         control: Control,

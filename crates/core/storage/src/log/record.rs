@@ -194,8 +194,7 @@ fn take_u64(rest: &mut &[u8]) -> Option<u64> {
     Some(u64::from_le_bytes(bytes.try_into().ok()?))
 }
 
-/// Reads an entry's index. Any value but the maximum is valid, so that there is always a next
-/// index.
+/// Reads an entry's index. Rejects `u64::MAX`, so that computing the next index cannot overflow.
 fn take_index(rest: &mut &[u8]) -> Option<u64> {
     take_u64(rest).filter(|index| *index < u64::MAX)
 }

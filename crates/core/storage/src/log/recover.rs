@@ -215,7 +215,8 @@ impl LogWalk<'_> {
                 (Some(tail), stale)
             }
             None if self.segments.is_empty() && self.covered == 0 => (None, Vec::new()),
-            // The last segment, or the control file, indicates that another segment follows.
+            // A segment is missing: the last segment or the control file refers to a further
+            // segment that was not found.
             None => {
                 let last = self.segments.last().map_or(self.control.last, |last| last.segment.generation);
                 return Err(LogError::Missing {

@@ -75,7 +75,7 @@ pub(super) struct Shared {
     pub manual: Option<ManuallyDriven>,
     /// The writer waits here for work.
     pub writer_wakes: Condvar,
-    /// The segment recycler waits here for something to prepare or to reclaim.
+    /// Wakes the segment recycler when there is a segment to prepare or reclaim.
     pub keeper_wakes: Condvar,
     /// Callers wait here for a segment.
     pub room_changes: Condvar,

@@ -46,7 +46,8 @@ impl SyncTimes {
         self.began = Some(Instant::now());
     }
 
-    /// Call when the round is durable. `more` indicates whether anything was queued meanwhile.
+    /// Records that a write round has become durable. `more` indicates whether further operations
+    /// were queued during the round.
     pub fn round_ends(&mut self, more: bool, now: Instant) {
         self.queued = more.then_some(now);
         if let Some(began) = self.began.take() {
@@ -57,7 +58,8 @@ impl SyncTimes {
         }
     }
 
-    /// Call when a caller waits for a new segment. Returns how long callers have waited for it.
+    /// Records that a caller is waiting for a new segment. Returns the time since the first caller
+    /// started waiting.
     pub fn wants_room(&mut self, now: Instant) -> Duration {
         now.saturating_duration_since(*self.wants_room.get_or_insert(now))
     }

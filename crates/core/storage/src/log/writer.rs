@@ -445,8 +445,8 @@ impl Writer {
 }
 
 impl Shared {
-    /// Call when a thread stops writing, for whatever reason. After a panic the state of the disk
-    /// is unknown, so the log fails.
+    /// Marks the log as failed if the current thread is panicking, because the state of the disk is
+    /// then unknown. Call this whenever a thread stops writing.
     pub fn fail_if_panicking(&self) {
         if std::thread::panicking() {
             let source = Arc::new(std::io::Error::other("the log's writer panicked"));

@@ -127,7 +127,8 @@ pub(super) fn decode_absolute_ttl(head: &[u8]) -> Result<Option<Ttl>, DecodeErro
     Ok(decode_info_if(header::TTL, head)?.and_then(|(time, info)| info.absolute_ttl(time)))
 }
 
-/// When a read last extended the TTL of a version; zero if none did.
+/// The timestamp at which a read last extended the version's TTL, or zero if the TTL was never
+/// extended.
 pub(super) fn decode_extended_at(encoded: &[u8]) -> Result<TxClock, DecodeError> {
     let ttl = decode_info_if(header::DEADLINE, encoded)?.and_then(|(_, info)| info.ttl);
     Ok(ttl.map_or(TxClock::ZERO, Ttl::extended_at))

@@ -17,8 +17,8 @@ use std::sync::{Mutex, MutexGuard};
 /// The width of a time bucket (span). The bytes in a span count as reclaimable once its newest
 /// entry is reclaimable.
 const SPAN_MICROS: u64 = 10_000_000;
-/// The maximum number of spans per table and keyspace. Beyond it, neighbours with little garbage
-/// are merged.
+/// The maximum number of spans per table and keyspace. Above this limit, adjacent spans with little
+/// garbage are merged.
 const SPANS_MAX: usize = 256;
 
 /// Bytes of one table in one keyspace that become garbage when the horizon reaches a certain

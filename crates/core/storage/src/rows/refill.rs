@@ -96,8 +96,8 @@ impl Refill {
         if ENTRIES_BYTES <= self.entries_bytes { self.flush(self.ends_max) } else { Ok(()) }
     }
 
-    /// Passes the entries to the engine, along with the expiry entries if there are at least
-    /// `ends_min`.
+    /// Passes the buffered entries to the engine. Also passes the buffered expiry index entries, if
+    /// at least `ends_min` have accumulated.
     fn flush(&mut self, ends_min: usize) -> Result<(), RowsError> {
         if std::mem::take(&mut self.entries_bytes) != 0 {
             self.load.add(self.keyspace, std::mem::take(&mut self.entries))?;

@@ -363,7 +363,8 @@ impl<'a> ScanChunk<'a> {
         Ok(None)
     }
 
-    /// For `between` and `through`: merges heads and superseded versions key by key.
+    /// Implements the `between` and `through` scan modes, by merging each row's newest version with
+    /// its superseded versions.
     fn versions(&mut self, from: &ScanPosition) -> Result<Option<ScanPosition>, RowsError> {
         let Window { until, .. } = self.spec.window;
         let mut first = Vec::new();

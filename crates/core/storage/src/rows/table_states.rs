@@ -45,8 +45,8 @@ impl Rows {
         }
     }
 
-    /// Records events, and forgets those that the horizons have passed. The result depends only on
-    /// the events and the horizons, so all replicas agree.
+    /// Records table lifecycle events, and discards events that the horizons have passed. The
+    /// result depends only on the events and the horizons, so all replicas agree.
     pub(super) fn put_table_states(
         &self,
         events: &[(Marker, Option<&Value>, TxClock)],

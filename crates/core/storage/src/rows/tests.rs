@@ -105,8 +105,8 @@ impl Model {
         model
     }
 
-    /// Advances a horizon, and removes the versions that were superseded and the tombstones that
-    /// were written at or before it.
+    /// Advances a horizon. Removes every version that was superseded, and every tombstone that was
+    /// written, at or before the new horizon.
     fn raise(&mut self, table: Option<TableId>, to: TxClock) {
         self.horizons.raise(table, to);
         for ((table, _), versions) in &mut self.versions {

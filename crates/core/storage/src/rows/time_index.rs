@@ -29,7 +29,8 @@ impl TimeIndex {
         TimeIndex { points: Vec::new(), latest, due: TxClock::ZERO }
     }
 
-    /// Call before writing versions with timestamps up to `time`, starting at `sequence`.
+    /// Records that versions with timestamps up to `time` are about to be written, starting at
+    /// sequence number `sequence`. Must be called before the write.
     pub(super) fn add(&mut self, time: TxClock, sequence: impl FnOnce() -> u64) {
         if self.due <= time {
             self.points.push((self.latest, sequence()));

@@ -48,9 +48,9 @@ impl Tables {
                 }
             };
             loop {
-                // Read the schema before checking that the table is still dropped. A restore that
-                // commits after the check then changes the schema version, which the conditional
-                // update below depends on.
+                // Read the schema before checking that the table is still dropped. If a restore
+                // commits after the check, it changes the schema version, so the conditional update
+                // below cannot leave the restored table without a name.
                 let state = self.catalog().read_linearizable(deadline).await?;
                 let is_dropped = self.dropped_table(table, deadline).await?.is_some();
                 let Some(name) = state.schema.name_of(table).filter(|_| is_dropped) else {

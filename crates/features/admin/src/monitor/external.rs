@@ -16,7 +16,8 @@ use tokio::time::Instant;
 const CATEGORIES_MAX: usize = 32;
 const NAME_BYTES_MAX: usize = 64;
 const BODY_BYTES_MAX: usize = 16 << 10;
-/// The maximum nesting depth. Peers relay the object inside other JSON, whose depth is limited.
+/// The maximum nesting depth of a statistics object. Peers embed the object in other JSON messages,
+/// which have their own depth limit.
 const DEPTH_MAX: usize = 16;
 
 /// Each category's JSON object and expiry time.

@@ -46,8 +46,8 @@ pub(crate) fn delete(view: &View<'_>, name: &str) -> HttpResult {
     Ok(empty(StatusCode::NO_CONTENT))
 }
 
-/// Parses JSON, falling back to plain text. Rejects an empty body, which is what a failed sensor
-/// sends.
+/// Parses the body as JSON, falling back to plain text. Rejects an empty body, because it indicates
+/// that the program that supplies the value has failed.
 fn parse(body: &[u8]) -> Option<FactValue> {
     let text = std::str::from_utf8(body).ok()?.trim();
     if text.is_empty() || text.starts_with(['{', '[', '"']) {

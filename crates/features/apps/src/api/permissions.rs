@@ -56,7 +56,8 @@ pub(super) async fn replies(
     Ok(replies?)
 }
 
-/// Deploys an app. Its workers may resend the active manifest, which changes nothing.
+/// Deploys an app. The app's workers are permitted to resubmit the active manifest, because doing
+/// so changes nothing.
 pub(super) async fn put_app(
     view: &View<'_>,
     name: &str,

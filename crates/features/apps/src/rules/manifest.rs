@@ -17,7 +17,7 @@ const BATCH_MAX: u16 = 1000;
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct AppDocument {
-    /// The table in which the key of a call identifies a row.
+    /// The handler's table. The key passed to a call identifies a row in this table.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub table: Option<String>,
     on: BTreeMap<String, Sources>,

@@ -9,8 +9,8 @@ use skein_model::TxClock;
 use skein_model::apps::EventKey;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The maximum number of events in memory. Paused lanes block other lanes only when they hold this
-/// many events.
+/// The maximum number of events in memory. Paused lanes block other lanes only if their events use
+/// up this limit, so that no more events can be loaded.
 const EVENTS_MAX: usize = 100_000;
 /// More events are loaded from the table when fewer than this many lanes are ready.
 const READY_MIN: usize = 2048;

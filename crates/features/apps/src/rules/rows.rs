@@ -271,7 +271,8 @@ pub(crate) type Ending = Result<Vec<Value>, AppError>;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct RunPlace {
     pub(crate) run: RunId,
-    /// Equals [`RunHead::ends`] for as long as the event belongs to the run.
+    /// The run's expiry time. The event belongs to the run only while this value equals
+    /// [`RunHead::ends`].
     pub(crate) ends: TxClock,
     /// The maximum number of events in the run.
     pub(crate) limit: u32,

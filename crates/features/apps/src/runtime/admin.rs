@@ -272,8 +272,9 @@ impl Apps {
         if state.version <= state.settled {
             return Ok(());
         }
-        // The stored copy records which schedules already have ticks. The conditional write ensures
-        // that only one peer creates them.
+        // Read the stored copy of the app state, which records the schedules that already have
+        // ticks. The copy is updated with a conditional write, so only one peer creates the missing
+        // ticks.
         let read = self.read(APP_CODE, STATE_KEY.into(), None, step_deadline()).await?;
         let copy: Option<AppState> =
             read.value.as_ref().and_then(|value| postcard::from_bytes(&value.bytes).ok());

@@ -28,7 +28,8 @@ use tokio::time::{Instant, timeout_at};
 const DEPTH_MAX: u8 = 64;
 /// The default row limit of a scan.
 const SCAN_ROWS: usize = 1000;
-/// Rows larger than this are not prefetched again, because the next call may not need them.
+/// The size limit for prefetching. If a call reads a larger row, the next call's row is not
+/// prefetched, because that call may not need it.
 const AHEAD_BYTES_MAX: usize = 64 << 10;
 /// How far a built-in worker may overrun its CPU time limit before it is killed.
 const GRACE: Duration = Duration::from_secs(1);

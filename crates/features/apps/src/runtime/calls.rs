@@ -102,7 +102,8 @@ pub(super) struct RoutedCall {
     /// Whether another peer may also run the call. If so, a row in the run record ensures that only
     /// one peer commits.
     is_forwarded: bool,
-    /// Whether another peer may be running the call. If so, even a failure must be committed.
+    /// Whether another peer may already be running the call. If so, even a failure must be
+    /// committed as the call's result, so that the other peer cannot commit a different result.
     is_ambiguous: bool,
 }
 
@@ -236,8 +237,8 @@ impl Apps {
         }
         if !call.request.is_admin {
             check_callable(&app, name)?;
-            // Time-travel reads are opt-in, because any checks that the handler performs would see
-            // rows that have since been deleted.
+            // Time-travel reads are opt-in, because a caller could use them to pass the handler's
+            // checks with rows that have since been deleted.
             if matches!(mode, CallMode::Read(Some(_))) && !app.version.manifest.history {
                 let detail = format!(
                     "app {} does not allow time-travel reads; omit Read-TxClock, or set allow.history in \
@@ -360,7 +361,8 @@ impl Apps {
                 }
             }
             let Some(deadline) = waiting.front().map(|it| it.deadline) else { return };
-            // The snapshot is taken after the calls have arrived, so it is recent enough for them.
+            // Take the snapshot after the calls have arrived, so that it includes every write that
+            // committed before they were made.
             let snapshot = if wants_snapshot { self.snapshot(deadline).await } else { None };
             let mut turn = self.take_turn(&mut waiting, snapshot).await;
             let calls = std::mem::take(&mut turn.calls);

@@ -169,8 +169,9 @@ impl Dispatcher {
         }
     }
 
-    /// The current time for the queues. Trigger events are due at a cohort timestamp, which may be
-    /// ahead of the wall clock. Delayed events check the wall clock themselves.
+    /// Returns the time used to decide which events are due: the later of the wall clock and the
+    /// cohort's timestamp. Trigger events are due at a cohort timestamp, which may be ahead of the
+    /// wall clock. Delayed events are checked against the wall clock again before they run.
     fn now(&self) -> TxClock {
         self.apps.now().max(self.written)
     }

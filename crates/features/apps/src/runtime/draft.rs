@@ -85,8 +85,8 @@ impl Draft {
         next.writes.keys().any(|row @ (table, _)| {
             let mut indexes = state.schema.indexes(*table).map(|(_, index)| index);
             let Some(hidden) = self.written(row) else {
-                // Overwriting an existing row may release a unique value, which would hide a
-                // uniqueness violation in this transaction.
+                // If `next` overwrites an existing row, it may free a value in a unique index. In a
+                // shared commit, that could hide a uniqueness violation in this transaction.
                 let first = self.writes.range((*table, Bytes::new())..).next();
                 return indexes.any(|index| index.is_unique)
                     && !matches!(next.reads.get(row), Some((_, false)))

@@ -34,7 +34,8 @@ const RETRY: std::ops::Range<Duration> = Duration::from_millis(100)..Duration::f
 const PAUSE: Duration = Duration::from_millis(300);
 /// After this many conflicts, an event yields to other events.
 const CONFLICTS_MAX: u32 = 8;
-/// After this long without a worker, an event checks whether it still needs to run.
+/// How long an event waits for a worker before the runtime rechecks whether the event still needs
+/// to run.
 const WAIT_MAX: Duration = Duration::from_secs(5);
 /// The additional commit timeout per row, because each row may need to claim unique values.
 const COMMIT_TIME_PER_ROW: Duration = Duration::from_millis(3);
@@ -100,7 +101,8 @@ struct Carried {
 }
 
 impl Apps {
-    /// Runs events from one queue in order. A read at a timestamp before `written` may miss them.
+    /// Runs events from one queue in order. The event rows are only guaranteed to be visible to
+    /// reads at or after the timestamp `written`.
     pub(super) async fn handle(self, keys: Vec<EventKey>, written: TxClock) -> Vec<(EventKey, Handled)> {
         let all = |handled| keys.iter().map(|key| (*key, handled)).collect();
         if 1 < keys.len() {
@@ -245,7 +247,8 @@ impl Apps {
         if now < not_before && not_before == key.due {
             return Ok(Handled::NotDue);
         }
-        // If the remaining time exceeds the full backoff, the clock has been set back since the
+        // Wait for the retry delay to end, unless the app has been redeployed or the remaining time
+        // exceeds the full delay. The latter means that the clock has been set back since the
         // failure.
         let is_redeployed =
             stored.event.attempts != 0 && stored.event.failed_version < owner.app.version.number;
@@ -354,8 +357,8 @@ impl Apps {
         }
     }
 
-    /// Whether an event's run was stopped, or its schedule replaced. Detaches it from a run whose
-    /// rows have expired.
+    /// Whether an event is obsolete because its run was stopped or its schedule was replaced. If
+    /// the run's rows have expired, also detaches the event from the run.
     async fn is_obsolete(&self, owner: &Owner, event: &mut Event) -> Result<bool, Stop> {
         if let Input::Tick(Some(since)) = event.input {
             if owner.app.schedules.get(&owner.name).is_some_and(|it| *it == since) {

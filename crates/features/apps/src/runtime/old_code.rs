@@ -63,7 +63,8 @@ impl Apps {
             unlisted.remove(&code_key(&code));
         }
         let mut unused = &unlisted & candidates;
-        // Scan a single snapshot, because a workflow moves to a new key whenever it sleeps.
+        // Scan a single snapshot. A workflow moves to a new key whenever it sleeps, so separate
+        // reads could miss it.
         let mut events = self.0.cell.scan(with_prefix(APP_EVENTS, b""), step_deadline()).await?;
         while !unused.is_empty()
             && let rows @ [_, ..] = &events.next(1000, 1 << 20).await?[..]

@@ -131,7 +131,8 @@ impl Apps {
         call: RoutedCall,
         deadline: Instant,
     ) -> Result<Result<Called, AppError>, bool> {
-        // Leave time for the response to arrive, even if it is an error.
+        // Give the leader a shorter timeout, so that its response, even an error, can arrive before
+        // this peer's deadline.
         let within = deadline.saturating_duration_since(Instant::now()) / 16 * 15;
         self.ask(leader, &PeerRequest::Call(Box::new(call), within), deadline).await
     }

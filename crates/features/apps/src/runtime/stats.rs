@@ -330,7 +330,8 @@ impl Apps {
                      trigger";
                 alerts.insert(format!("{}, table {table}", app.name), detail.to_owned());
             }
-            // An earlier version of Skein may have accepted a schedule that this one rejects.
+            // Validate the deployed schedules again, because an earlier version of Skein may have
+            // accepted a schedule that this version rejects.
             for (name, handler) in &app.version.manifest.handlers {
                 if let Some(Err(error)) = handler.schedule.as_deref().map(Schedule::parse) {
                     let detail = format!("the schedule is not running: {error}; deploy the app again");

@@ -17,7 +17,8 @@ use skein_model::limits::VALUE_BYTES_MAX;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// The maximum number of steps in a workflow. Each step rewrites the results of all earlier steps.
+/// The maximum number of steps in a workflow. The limit is needed because each step rewrites the
+/// row that stores the results of all earlier steps.
 const STEPS_MAX: usize = 1000;
 /// The maximum number of HTTP requests per step.
 const FETCHES_MAX: usize = 32;

@@ -21,8 +21,8 @@ pub(crate) enum WorkerKind {
     BuiltIn,
     /// A long-poll request to this peer, which handles a single call.
     External,
-    /// A long-poll request to another peer. The worker must be returned unless it is used
-    /// immediately.
+    /// An external worker whose long-poll request is held by another peer. The worker must be
+    /// returned to that peer unless it is used immediately.
     Borrowed,
 }
 

@@ -280,7 +280,8 @@ impl KeySpan {
                 sum = sum.wrapping_add(hash);
             }
         }
-        // The sort is stable, so the entry that has both versions is retained.
+        // Use a stable sort, so that deduplication keeps the first entry for each key, which has
+        // both cells' versions.
         suspects.sort_by(|a, b| a.key.cmp(&b.key));
         suspects.dedup_by(|a, b| a.key == b.key);
         (sum == their_sum).then_some(suspects)

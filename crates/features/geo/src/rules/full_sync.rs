@@ -98,8 +98,9 @@ impl RangeSync {
         have: &Coverage,
         tombstones: TombstonesAfter,
     ) -> SyncAction {
-        // If a cell applied a version and has no trace of it left, the version was deleted. A full
-        // sync substitutes an older tombstone for a purged one; that placeholder is ignored here.
+        // If a cell applied a version but no longer has the row, the row must have been deleted. A
+        // tombstone that is older than the version also counts as a missing row, because a full
+        // sync writes such a tombstone in place of one that was purged.
         let is_gone = |version: RowHead, head: Option<RowHead>| {
             head.is_none_or(|it| it.is_deletion && it < version && !version.is_deletion)
         };

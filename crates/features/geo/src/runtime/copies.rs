@@ -168,7 +168,8 @@ impl Geo {
         }
     }
 
-    /// Sends the request in a separate task, because other writes wait for its response, too.
+    /// Requests receipts from another cell. The request runs in a separate task, because several
+    /// writes may be waiting for the same response.
     fn ask_for_receipts(
         &self,
         group: &Arc<GeoGroup>,
@@ -199,7 +200,8 @@ impl Geo {
         });
     }
 
-    /// Only the peer that runs the links knows how long a cell has been unreachable.
+    /// Marks the cells that have been unreachable for longer than the retention period. This
+    /// information comes from the peer that runs the links, because no other peer tracks it.
     async fn mark_beyond_retention(&self, group: &GeoGroup, report: &mut CopiesReport) {
         let read = timeout(LOOK.end, self.progress_row(group, ProgressKey::Report, None)).await;
         let progress_row: Option<ProgressRow<(u64, Vec<LinkStatus>)>> = read.ok().and_then(Result::ok);

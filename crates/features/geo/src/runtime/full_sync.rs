@@ -265,8 +265,9 @@ impl GeoLink<'_> {
         progress_row: ProgressRow<RangeSync>,
     ) -> Result<(), GeoError> {
         let home = self.run.home;
-        // Only now can a restored cell claim to cover the rows from its backup, because some may
-        // have been deleted since.
+        // A restored cell extends its watermarks to cover the rows from its backup only at the end
+        // of the full sync, because some of those rows may have been deleted since the backup was
+        // taken.
         let former =
             home.former.into_iter().filter(|(site, _)| full_sync.coverage.marks.of(*site) != TxClock::ZERO);
         let marks =
@@ -294,8 +295,9 @@ impl GeoLink<'_> {
                 (arrived.watermark, arrived.synced) = (marks.of(site), marks.of(site));
             }
             if full_sync.cleans.is_some() {
-                // A lost cell's watermark will never reach this timestamp, and its uncovered rows
-                // have now been removed.
+                // Clear the record of the abandoned sync, because this sync has removed the rows
+                // that the watermarks did not cover. If the site's cell is lost, its watermark
+                // would never reach the recorded timestamp.
                 arrived.abandoned = TxClock::ZERO;
             }
             if is_beyond_retention {

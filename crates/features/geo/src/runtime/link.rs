@@ -170,7 +170,8 @@ impl GeoLink<'_> {
     ) -> Result<(SourceState, LinkResponse), GeoError> {
         let (seen, timeout) =
             self.run.with(self.source, |it| (it.state.as_ref().map_or(0, |it| it.lineage), it.timeout));
-        // Extend the timeout for large requests only if the cell responds to small ones.
+        // A state request is small and always uses the minimum timeout. The timeout for larger
+        // requests is extended only if the other cell still responds to state requests.
         let is_small = question == Question::State;
         let (began, timeout) =
             (Instant::now(), if is_small { TIMEOUT.start } else { timeout.max(TIMEOUT.start) });

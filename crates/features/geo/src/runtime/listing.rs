@@ -145,8 +145,8 @@ impl Geo {
         })
     }
 
-    /// Writes divergent values. The chunks of a large value are retained by each cell that replaced
-    /// it.
+    /// Commits the values of divergent writes as new writes. The chunks of a large value are
+    /// available from any cell that replaced the value.
     ///
     /// Each operation is paired with its row's position in `decided`. A row that an index rejects
     /// is marked there and skipped.

@@ -88,8 +88,8 @@ pub(super) struct Arrived {
     pub(super) gaps: Gaps,
     /// Writes up to this timestamp arrived in a full sync, so the origin index lacks some of them.
     pub(super) synced: TxClock,
-    /// An [anti-entropy pass](RangeSync::is_anti_entropy) against the site's cell is due once it
-    /// has these writes.
+    /// If set, an [anti-entropy pass](RangeSync::is_anti_entropy) against the site's cell is due
+    /// once that cell has received the writes with these origins.
     pub(super) anti_entropy: Option<[Origin; 2]>,
     /// An abandoned full sync may have delivered some writes up to this timestamp.
     pub(super) abandoned: TxClock,

@@ -106,8 +106,9 @@ impl Geo {
                 return Ok(false);
             }
             match self.has_own_write(time).await {
-                // If the write is older than the index retains, the other cell detects the loss by
-                // finding the write in a gap.
+                // A write that is too old to be in the origin index is assumed to exist. If it was
+                // in fact lost, the other cell detects the loss, because the write's timestamp
+                // falls within a gap that this cell reports.
                 Ok(true) | Err(RequestError::Gone { .. }) => {
                     self.history.add(time);
                     Ok(false)

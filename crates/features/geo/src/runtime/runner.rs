@@ -249,8 +249,9 @@ impl GeoRun {
         for range in &group.ranges {
             let marks = progress.marks(range.id);
             let writer = range.epochs.as_ref().map_or(&group.me[..], |epochs| epochs.last_open());
-            // If this cell is the writer, any watermark shows that the initial copy is complete.
-            // After a restore, the other cells may not have seen any of its writes.
+            // If this cell is the writer, a watermark for any site shows that the initial copy is
+            // complete. A watermark for this cell's own writes is not required, because after a
+            // restore the other cells may not have received any of those writes.
             if !range.filled
                 && (writer != group.me || group.may_open(range, &marks))
                 && (group.reached(&marks, writer) != TxClock::ZERO || (writer == group.me && marks.has_any()))

@@ -137,7 +137,8 @@ impl Geo {
                 return Ok(LinkReply { state: now.state, lineage, answer, bytes: 0 });
             }
             sleep(LOOK.start).await;
-            // Local replicas signal their writes. Writes in other cohorts take longer to detect.
+            // Wait for new writes. Local replicas wake this task when they apply a write, whereas
+            // writes in other cohorts are only detected at the next poll.
             match applied.is_empty() {
                 true => sleep(LOOK.end).await,
                 false => {
@@ -187,9 +188,10 @@ impl Geo {
             Question::Rows { range, at, from, have, recovers } => {
                 let range = now.group.ranges.get(*range).filter(|it| it.share.keys.contains(from));
                 let range = range.ok_or_else(malformed)?;
-                // A restored writer must serve requests, because its initial copy may have to come
-                // from a cell whose divergent writes it must clean up. The receiver rejects
-                // divergent writes.
+                // A writer that was restored from a backup serves rows even before it has dealt
+                // with its own divergent writes. Its initial copy may depend on another cell, which
+                // first needs these rows to replace divergent writes. This is safe because the
+                // receiver rejects divergent writes.
                 let is_restored_writer = !range.filled && range.adopts_divergent_writes(&now.group.me);
                 if range.cleaning.is_some() && !recovers && !is_restored_writer {
                     return Err(GeoError::Refused(format!(

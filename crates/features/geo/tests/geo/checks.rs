@@ -29,7 +29,8 @@ async fn tamper(
         let op = version.map_or(WriteOp::Delete, |(_, value)| WriteOp::Update(json(value)));
         RowOp { origin: version.map(|it| it.0), fence: u64::MAX, ..RowOp::new(table, key.into(), op) }
     };
-    // A transaction in which any operation has an origin is treated as coming from a link.
+    // Set an origin, so that the cell treats the whole transaction as coming from a replication
+    // link.
     let origin = Some(Origin { time: TxClock(1), site: cell.home().site });
     let pass = RowOp { origin, ..op(("~".into(), None)) };
     world::write(cell, rows.into_iter().map(op).chain([pass]).collect()).await.unwrap();

@@ -193,8 +193,9 @@ impl Values {
                 IndexState::Building(build) => match self.build_for_a_turn(table, &index, build).await? {
                     Some(build) => IndexState::Building(build),
                     None => {
-                        // The markers give this step a later timestamp than any row written by the
-                        // build. They also end any reservations that searched the incomplete index.
+                        // Writing table markers gives this step a later timestamp than any row
+                        // written by the build. The markers also invalidate any unique-key
+                        // reservations that were based on a search of the incomplete index.
                         markers = indexes.markers(table, &[], &self.slices(step_deadline()).await?);
                         if index.is_unique { IndexState::Checking(Vec::new()) } else { IndexState::Ready }
                     }
@@ -336,7 +337,8 @@ impl Values {
     }
 }
 
-/// The index keys of an existing row. A value that the index would reject blocks the build.
+/// Returns the index keys of an existing row. If the index would reject the row's value, the index
+/// build cannot continue.
 fn index_keys_of(index: &Index, key: &Bytes, value: Option<&Value>) -> Result<Vec<IndexKey>, Blocker> {
     if value.is_some_and(|value| matches!(index.misses(value, &mut Budget::new(Cost::UNLIMITED)), Ok(true))) {
         return Err(Blocker::WrongMediaType(key.clone()));

@@ -19,8 +19,8 @@ use std::time::Duration;
 const PERIOD: Duration = Duration::from_secs(2);
 /// The additional pause for each record that a round finds.
 const PAUSE_PER_RECORD: Duration = Duration::from_millis(2);
-/// The maximum number of chunks deleted per transaction. The store copies each one into the
-/// history.
+/// The maximum number of chunks deleted per transaction. The limit is low because the store copies
+/// each deleted chunk into the history.
 const CHUNKS_AT_ONCE: usize = 2;
 
 /// The `delete-chunks` job.
@@ -54,8 +54,8 @@ impl Values {
             return Ok(());
         };
         let request = ScanRequest { slice, keys_only: false, ..ScanRequest::keys(chunks, start, end) };
-        // The local replica serves the scan without a new log entry; each deletion checks its own
-        // conditions.
+        // Scan the local replica, which avoids writing a log entry. Stale results are safe, because
+        // each deletion checks its own preconditions.
         let mut scan = self.scan_recent(request, PERIOD, step_deadline()).await?;
         while let rows @ [_, ..] = &scan.next(256, 64 << 10).await?[..] {
             *records += rows.len() as u32;

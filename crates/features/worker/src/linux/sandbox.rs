@@ -48,13 +48,14 @@ pub fn enter_sandbox() -> Result<(), Box<dyn Error>> {
     filter(None)
 }
 
-/// Gives the server priority when CPU or memory is scarce. Threads started later inherit this.
+/// Lowers the worker's priority, so that the server takes precedence when CPU or memory is scarce.
+/// Threads started later inherit the lower priority.
 pub fn step_back() -> Result<(), Box<dyn Error>> {
     if process::getpriority_process(None)? < NICE {
         process::setpriority_process(None, NICE)?;
     }
-    // In some containers, `/proc` is missing or read-only. A failure here gives the app no
-    // privileges.
+    // Ignore errors, because `/proc` is missing or read-only in some containers. A failure here
+    // does not give the app any privileges.
     let _ = std::fs::write("/proc/self/oom_score_adj", "1000");
     process::setrlimit(Resource::Core, Rlimit { current: Some(0), maximum: Some(0) })?;
     process::set_dumpable_behavior(DumpableBehavior::NotDumpable)?;

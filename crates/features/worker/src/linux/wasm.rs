@@ -85,7 +85,8 @@ pub fn serve(host: &Arc<Host>, settings: &Settings, code: Vec<u8>) -> Result<Inf
                 kept = Some(guest);
             }
             (Ok(()), None) => host.fail(&explain(Error::new("skein_call returned without calling `finish`"))),
-            // A panic handler's report is more informative than the trap that follows it.
+            // Prefer the error reported by the module's panic handler, which is more informative
+            // than the subsequent WebAssembly trap.
             (Err(_), Some(report)) if report.is_error => host.finish(&report.members),
             (Err(error), _) if error.as_trap_code() == Some(TrapCode::GrowthOperationLimited) => {
                 return Err(explain(error));

@@ -69,7 +69,8 @@ impl CellContext {
         request.call = client.inner.pool.in_cell(request.call);
         let plain = request.call.clone();
         if let Some(write) = awaited.filter(|_| self.failover != Failover::NeverAndNoWait) {
-            // A `behind` response must arrive before the client gives up on the cell.
+            // Limit the server's wait, so that a `behind` error arrives before the client's own
+            // timeout for this cell.
             let within = request.deadline.saturating_duration_since(Instant::now()).min(patience) / 2;
             let within = within.min(client.inner.config.attempt / 2);
             request.call = request.call.header("after", format!("{write}; within={}ms", within.as_millis()));

@@ -316,8 +316,8 @@ async fn a_transaction_that_only_reads_misses_nothing_though_a_cohort_has_a_cloc
 
 #[tokio::test]
 async fn a_transaction_that_only_reads_is_never_overtaken_however_busy_its_rows_are() {
-    // Every row gets a new version after each request, and has a different version at each past
-    // timestamp.
+    // The mock peer creates a new version of every row after each request, and returns a different
+    // version for each past timestamp.
     let clock = std::sync::atomic::AtomicU64::new(1_000);
     let peer = Peer::start(move |asked| {
         let now = clock.fetch_add(10, Ordering::SeqCst);

@@ -76,7 +76,8 @@ pub(crate) async fn accept<H: Handler>(
 }
 
 fn refuse(stream: TcpStream) {
-    // The socket is non-blocking, and a new socket has buffer space for this short response.
+    // A single non-blocking write is enough, because a new socket has buffer space for this short
+    // response.
     let _ = stream.into_std().and_then(|mut stream| stream.write(REFUSAL));
 }
 

@@ -127,8 +127,8 @@ impl Quotas {
         }
     }
 
-    /// Removes the quotas of users that hold no resources. Note that a write may outlive its
-    /// connection.
+    /// Removes the quotas of users that hold no resources. A user without connections may still
+    /// hold resources, because a write can outlive its connection.
     pub(super) fn prune(&self) {
         for users in &self.users {
             locked(users).retain(|_, quota| 1 < Arc::strong_count(quota) || 0 < quota.memory.used());

@@ -139,8 +139,8 @@ pub(crate) async fn serve<H: Handler, S: ByteStream>(
                 }
                 return Poll::Pending;
             }
-            // Requests that arrive together usually complete together, so the others may be ready
-            // after one more turn of the executor.
+            // Yield once before writing, so that more responses can share the write. Requests that
+            // arrive together usually complete together.
             if !gathered && !in_flight.is_empty() && !line.outbox.is_full() {
                 gathered = true;
                 cx.waker().wake_by_ref();

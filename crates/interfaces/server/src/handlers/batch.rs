@@ -201,8 +201,8 @@ impl<'a> Element<'a> {
         slots.into_iter().nth(position).unwrap_or_else(|| unreachable!("each field has a slot"))
     }
 
-    /// The first field that does not apply to the operation. TreodeDB's client sends a `value` of
-    /// `null` with a hold or a deletion.
+    /// Returns the first field that does not apply to the operation. A `value` of `null` is
+    /// tolerated on a hold or a deletion, because TreodeDB's client sends it.
     fn inapplicable(&self, op: &WriteOp) -> Option<&'static str> {
         let is_placeholder = |field| {
             field == "value"

@@ -73,7 +73,8 @@ pub async fn get(
         if !view.concerns_groups(row.table, &row.key, headers) && headers.cache_control.is_empty() {
             (view.read_row(row.table, row.key.clone(), at, true).await?, GeoHeaders::new())
         } else {
-            // This path is rare. Boxing keeps it out of the per-connection future.
+            // Box this rarely used future, so that it does not increase the size of every
+            // connection's future.
             Box::pin(read_with_headers(view, &row, at, headers)).await?
         };
     let read_time = reply.read_time;
@@ -186,8 +187,8 @@ fn show_read(
 
 fn put_read(headers: &mut HeaderMap, read_time: TxClock) {
     headers.insert(&READ_TX_CLOCK, number_value(read_time.0));
-    // The response shows the row as of its read timestamp, so caches must compute its age from
-    // there.
+    // Set `Date` to the read timestamp. The response shows the row as of that time, so caches must
+    // measure the response's age from then.
     if let Some(date) = date_value(read_time.seconds()) {
         headers.insert(DATE, date);
     }
@@ -330,8 +331,9 @@ async fn show(view: &View<'_>, row: RowName, member: &str, mut written: Response
         Some(value) => Some(value),
         None => {
             let reply = match view.read_row(row.table, row.key.clone(), time, false).await {
-                // A recorded outcome may outlive the history, for example after a restore. The
-                // write still succeeded.
+                // The transaction's outcome may still be recorded when the row's history is gone,
+                // for example after a restore. The write succeeded, even though its value cannot be
+                // returned.
                 Err(problem) if problem.kind == Kind::HistoryGone => {
                     Box::pin(view.read_row(row.table, row.key, None, false)).await?
                 }

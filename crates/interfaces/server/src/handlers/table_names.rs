@@ -88,7 +88,8 @@ pub(crate) async fn find(view: &View<'_>, name: &str, or_id: bool) -> HttpResult
     if !sees_all(view) {
         return Err(view.forbidden_table());
     }
-    // This path is rare. Boxing keeps it out of the per-connection future.
+    // Box this rarely used future, so that it does not increase the size of every connection's
+    // future.
     Box::pin(learn(view, name)).await?;
     Ok(known(view, name, or_id))
 }

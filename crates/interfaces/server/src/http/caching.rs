@@ -11,9 +11,10 @@ pub(crate) const REVALIDATE: HeaderValue = HeaderValue::from_static("no-cache");
 
 /// Adds caching headers to a response.
 ///
-/// Unless the handler has decided otherwise, caches must revalidate. The exception is a row at an
-/// explicit timestamp, which never changes. In a cell with users, only a private cache may store
-/// it: nginx ignores `Authorization`, and no cache sees a client certificate.
+/// Adds the caching headers to a response. Unless the handler has set another policy, caches must
+/// revalidate. The exception is a row at an explicit timestamp, which never changes. In a cell with
+/// users, only a private cache may store such a row, because nginx ignores `Authorization` and no
+/// cache sees the client certificate.
 pub(crate) fn complete(response: &mut Response<Body>, is_row: bool, has_users: impl FnOnce() -> bool) {
     let is_value = is_row && response.status().as_u16() < 400;
     let headers = response.headers_mut();

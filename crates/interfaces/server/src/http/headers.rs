@@ -225,8 +225,9 @@ impl<'a> RequestHeaders<'a> {
         }
     }
 
-    /// Whether the request has each of the [`BINDING`] headers. A read may ignore the last three,
-    /// which only avoid sending a body or applying an effect twice.
+    /// Whether the request has each of the [`BINDING`] headers. A read may safely ignore the last
+    /// three headers, because their only purpose is to avoid sending a body or applying a write
+    /// twice.
     #[inline]
     pub(crate) fn binding(&self, changes: bool) -> [bool; BINDING.len()] {
         [

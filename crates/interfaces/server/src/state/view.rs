@@ -400,7 +400,8 @@ impl View<'_> {
         Ok(self.check_not_dropped(table).await?)
     }
 
-    /// Rejects a dropped table. Cohorts still serve its history, because a running backup needs it.
+    /// Rejects a request for a dropped table. The check is needed here because cohorts continue to
+    /// serve a dropped table's history for running backups.
     async fn check_not_dropped(&self, table: TableId) -> Result<(), RequestError> {
         let state = self.state.cell.state();
         let has_lost_its_name = !state.schema.has(table) && state.table_ids.has(table);

@@ -298,7 +298,8 @@ fn a_server_replaces_a_damaged_chain_and_notices_its_copy_and_a_vanished_target(
     copy.put("/table/0x2?key=a", "2");
     within(|| copy.command(&["status"]).contains("did not write").then_some(()));
     within(|| {
-        // A file that the server is already writing can recreate the directory.
+        // Removing the target directory races with the server, which can recreate the directory
+        // while it writes a file.
         remove_in_use(Path::new(&target));
         cell.put("/table/0x2?key=a", "3");
         cell.command(&["status"]).contains("the directory is missing").then_some(())

@@ -6,7 +6,8 @@ use crate::support::wire::ask;
 use crate::support::{noise, within};
 
 const MIB: u64 = 1 << 20;
-/// The resident code size of a release build. A debug build's excess over this is not counted.
+/// The memory used by the executable code of a release build. The additional code in a debug build
+/// is excluded from the measurement.
 const PROGRAM_BYTES: u64 = 32 * MIB;
 
 #[test]
@@ -37,7 +38,8 @@ fn imports_index_builds_uploads_and_backups_stay_within_the_budget() {
     let upload =
         |key, value: &[u8]| assert_eq!(ask(http, "PUT", key, &[("Content-Type", "a/b")], value).status, 200);
     upload("/t/zeros", &vec![0; 100 << 20]);
-    // Concurrent uploads make overlapping table files, and the second round moves them to history.
+    // Concurrent uploads produce table files with overlapping key ranges. The second round
+    // overwrites the values, which moves the old versions into the history.
     for _ in 0..2 {
         std::thread::scope(|scope| {
             _ = ["/t/a", "/t/b", "/t/c"].map(|key| {

@@ -134,7 +134,7 @@ fn a_peer_that_lost_its_directory_is_refused_until_it_is_forgotten_and_then_fill
         });
         (replicas.len() == 3 && caught_up).then_some(())
     });
-    // With one of the other peers down, reads depend on the copied data.
+    // Kill one of the other peers, so that reads depend on the data copied to the replacement peer.
     first.server.kill();
     let read = within(|| Some(third.get("/table/0x1?key=a")).filter(|reply| reply.status == 200));
     assert_eq!(read.text(), "1");

@@ -37,8 +37,8 @@ impl Watcher {
         line.trim_end().to_owned()
     }
 
-    /// Returns the next line of JSON. Each chunk contains whole lines, so the lines in between only
-    /// have chunk sizes.
+    /// Returns the next JSON line. Each HTTP chunk contains whole lines, so the other lines hold
+    /// only chunk sizes and can be skipped.
     fn json(&mut self) -> Value {
         loop {
             let line = self.line();

@@ -62,8 +62,9 @@ impl Cell {
             ground.start_as(binary, host, hail, &flags)
         });
         replicate(&peers, cohorts);
-        // Each peer computes the preferred leaders from its own view of the others. A leader whose
-        // view still differs, or that has not yet heard of its successor, has a transfer to finish.
+        // Wait for the peers to agree, because each computes the preferred leaders from its own
+        // view of the cell. A leadership transfer is still pending if a leader's view differs, or
+        // if the leader has not yet learned of its successor.
         let leaders = |peer: &Peer| {
             let status = peer.status();
             let voters = status["catalog"]["members"].as_array()?.iter().filter(|it| it["votes"] == true);

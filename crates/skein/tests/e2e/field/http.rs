@@ -172,8 +172,8 @@ fn a_misspelt_parameter_does_not_give_the_whole_table() {
     let page = table.scan("prefix=OS&limit=1");
     let rest = page.said("link").split_once('?').unwrap().1.split_once('>').unwrap().0.to_owned();
     assert_eq!((keys(&page), keys(&table.scan(&rest))), (vec!["OSL".to_owned()], vec!["OSS".to_owned()]));
-    // A header that is sent as a parameter must not cause current data to be returned for a
-    // time-travel read.
+    // If `Read-TxClock` is mistakenly sent as a query parameter, the request must fail. Ignoring
+    // the parameter would return current data for a time-travel read.
     problem_saying(&table.scan("key=OSL&Read-TxClock=7"), 400, "bad-request", "key, at");
     problem_saying(&table.solo.get("/catalog?prefx=a"), 400, "bad-request", "Did you mean prefix?");
     let drain = table.solo.admin("POST", "/admin/drain?hots=0x1", &[], "");

@@ -30,7 +30,7 @@ fn assert_served(cell: &Locked, token: &str, size: usize) {
     let value = format!("\"{}\"", "x".repeat(size));
     let put = cell.data(token, "PUT", "/airports/a", &value);
     assert_eq!(put.status, 200, "{put:?}");
-    // The previous request may hold its memory for a moment after the response.
+    // Retry, because the previous request may hold its memory briefly after its response is sent.
     within(|| (cell.data(token, "GET", "/airports/a", "").body == value.as_bytes()).then_some(()));
     within(|| (cell.data(token, "GET", "/airports?prefix=b&limit=1", "").status == 200).then_some(()));
 }
@@ -138,7 +138,7 @@ fn unread_scans_of_large_rows_count_against_their_user() {
     for key in ["a", "b", "c"] {
         within(|| (cell.data(&token, "PUT", &format!("/orders/{key}"), &value).status == 200).then_some(()));
     }
-    // The page has two rows, which is more than the user's share.
+    // The page has two rows, which together exceed the user's share of the memory budget.
     within(|| (cell.data(&token, "GET", "/orders?limit=2", "").status == 200).then_some(()));
     let request =
         format!("GET /orders HTTP/1.1\r\nHost: localhost\r\nAuthorization: {}\r\n\r\n", bearer(&token));

@@ -2,7 +2,8 @@
 //! code with the server.
 //!
 //! The model has no clock. It takes the timestamps of writes and reads from the responses. If a
-//! response has no timestamp, the model keeps bounds, and the next scan narrows them.
+//! response has no timestamp, the model records lower and upper bounds, which the next scan
+//! narrows.
 
 use serde_json::{Value, json};
 use std::cell::Cell;

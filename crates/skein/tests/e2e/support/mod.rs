@@ -74,7 +74,8 @@ pub fn said(output: &Output) -> String {
 /// A `skein serve` process on free loopback ports. Killed when dropped.
 pub struct Server {
     process: Process,
-    /// The directory of the ready file. The server still syncs it after the file has appeared.
+    /// The directory that contains the ready file. It must be kept, because the server syncs the
+    /// directory after creating the file.
     _scratch: tempfile::TempDir,
     lines: Mutex<Receiver<String>>,
     complaints: Arc<Mutex<String>>,

@@ -3,7 +3,8 @@
 use std::process::Command;
 use std::sync::atomic::{AtomicU32, Ordering};
 
-/// Counts the instances created in this process, since tests run in parallel.
+/// The number of networks created by this process, used to keep the networks of parallel tests
+/// distinct.
 static MADE: AtomicU32 = AtomicU32::new(0);
 
 /// A namespace for each peer, and the bridge. Removed when dropped.

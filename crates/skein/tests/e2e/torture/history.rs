@@ -78,7 +78,7 @@ pub fn try_ask(
     body: &str,
 ) -> Option<Reply> {
     let head = crate::support::wire::head(method, target, headers, body.as_bytes());
-    // If the server is down, that shows up as a missing response.
+    // Ignore send errors. If the server is down, reading the response fails too.
     let _ = connection.send(&head).and_then(|()| connection.send(body.as_bytes()));
     connection.reply_to(method)
 }

@@ -25,7 +25,7 @@ pub fn serve_new(flags: &[&str], dir: &Path) -> Server {
     server
 }
 
-/// Checks that the doctor reports no damage in the directory of a stopped server.
+/// Checks that `skein doctor` reports no damage in a stopped server's data directory.
 pub fn assert_healthy(dir: &Path) {
     let doctor = run(&["doctor", dir.to_str().unwrap()]);
     assert_eq!(doctor.status.code(), Some(0), "{}: {}", dir.display(), said(&doctor));

@@ -75,8 +75,8 @@ async fn a_number_of_operations_is_counted_exactly_and_by_all_clients() {
 #[tokio::test]
 async fn all_clients_of_a_thread_ask() {
     let target = Notebook::default();
-    // With a single thread, the clients take turns. With several, one client might finish before
-    // another starts.
+    // Use one thread, so that the clients take turns. With several threads, one client might
+    // perform all the operations before another starts.
     drive(&Plan { threads: 1, ..plan(Length::Ops(500)) }, &target).await.unwrap();
     let asked = target.asked.lock().unwrap();
     assert_eq!(asked.iter().map(|(client, _)| *client).collect::<BTreeSet<_>>(), (0..5).collect());

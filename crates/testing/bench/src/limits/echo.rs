@@ -1,4 +1,4 @@
-//! A TCP echo: the cost of any round trip over this machine's loopback interface.
+//! A TCP echo server, which measures the baseline cost of a round trip over the loopback interface.
 
 use super::hello::listen;
 use crate::drive::{Client, Target, spawn};

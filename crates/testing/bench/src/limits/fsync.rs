@@ -1,4 +1,5 @@
-//! Raw synced appends: a lower bound for any durable write on this disk.
+//! Measures raw appends followed by a sync, which give a lower bound on the latency of a durable
+//! write to this disk.
 
 use crate::drive::{Length, Plan};
 use crate::error::BenchError;
@@ -34,7 +35,8 @@ impl Drop for Scratch {
 ///
 /// # Errors
 ///
-/// Returns [`BenchError::File`] if the file cannot be created. A failed append is counted.
+/// Returns [`BenchError::File`] if the file cannot be created. A failed append is counted in the
+/// results instead of causing an error.
 pub fn measure(plan: &Plan, dir: &Path) -> Result<Tally, BenchError> {
     let path = dir.join(format!("skein-bench-fsync-{}", std::process::id()));
     let file_error = |action| {

@@ -1,4 +1,5 @@
-//! A bare HTTP server with one fixed response: the cost of a `get` without a database.
+//! A minimal HTTP server with a fixed response, which measures the cost of a `get` request without
+//! any database work.
 
 use crate::drive::spawn;
 use crate::error::BenchError;

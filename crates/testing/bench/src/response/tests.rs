@@ -140,7 +140,8 @@ fn what_never_ends_is_refused() {
 fn garbage_never_panics() {
     let mut rng = Rng::new(42, 0);
     for _ in 0..3000 {
-        // A valid stream with a few changed bytes reaches more code than random bytes.
+        // Mutate a few bytes of a valid stream, because this exercises more of the parser than
+        // random input does.
         let mut stream = TWO.to_vec();
         for _ in 0..=rng.below(4) {
             let at = rng.below(stream.len() as u64) as usize;

@@ -51,9 +51,9 @@ pub trait Protocol: Sized {
     fn handle(&mut self, event: Event<Self::Message>, io: &mut Io<'_, Self>);
     /// When to deliver [`Event::Deadline`]. Called after every event, so it must be cheap.
     fn next_deadline(&self) -> Option<Time>;
-    /// Prefetches state into the CPU's caches by reading parts of it; the result is meaningless.
-    /// Called four times, with `step` 0 to 3, because data behind a pointer can be read only after
-    /// the pointer.
+    /// Prefetches state into the CPU caches by reading parts of it. The return value is
+    /// meaningless. Called four times, with `step` 0 to 3, so that each step can follow the
+    /// pointers loaded by the previous step.
     /// * `message`: the message about to arrive; `None` for other events.
     fn touch(&self, _message: Option<&Self::Message>, _step: u8) -> u64 {
         0

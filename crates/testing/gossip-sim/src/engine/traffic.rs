@@ -140,7 +140,8 @@ impl<P: Protocol> Traffic<P> {
         true
     }
 
-    /// The time until a sender detects that its messages do not arrive; `None` if they do.
+    /// The time in microseconds until `from` detects that its messages are not reaching `to`.
+    /// Returns `None` if the messages can be delivered.
     #[inline]
     fn silence_after(&self, from: Node, to: Node) -> Option<u64> {
         if self.all_well {
@@ -154,7 +155,7 @@ impl<P: Protocol> Traffic<P> {
         }
     }
 
-    /// Marks the sender's side as broken; the loss is reported after `wait`.
+    /// Marks the sender's end of a connection as broken. The sender is notified after `wait`.
     pub(super) fn doom(&mut self, from: Node, to: Node, connection: u32, wait: u64) {
         if let Some(mine) = self.connections[from.index()].find(to)
             && mine.id == connection

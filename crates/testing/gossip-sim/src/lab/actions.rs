@@ -250,7 +250,8 @@ impl Actions {
         let (whole, part) = self.common_prefix(other);
         match self.list.len() - whole {
             0 => true,
-            // The last action may have a higher count in the other list.
+            // This list still counts as a prefix if its last action appears in the other list with
+            // a higher count.
             1 => part.is_some() && part == self.list.last().copied(),
             _ => false,
         }

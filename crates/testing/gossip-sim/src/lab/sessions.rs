@@ -98,7 +98,8 @@ impl Sessions {
         Ok(view)
     }
 
-    /// Takes the cached session that has progressed furthest towards the actions, or a new one.
+    /// Takes the cached session that has executed the longest prefix of the `wanted` actions, or
+    /// creates a new session.
     fn take(&mut self, seed: u64, wanted: &Actions) -> Session {
         let on_the_way = self
             .kept

@@ -155,8 +155,8 @@ fn an_origin_that_nobody_can_be_called_is_refused_and_one_that_is_not_there_yet_
 
 #[test]
 fn a_question_with_unknown_members_is_none() {
-    // TOML instead of JSON, because this crate does not depend on serde_json and the rules are the
-    // same.
+    // Test with TOML instead of JSON, because this crate does not depend on serde_json and the same
+    // deserialisation rules apply to both formats.
     assert!(toml::from_str::<Question>("seed = 1\nactions = \"a\"").is_ok());
     assert!(toml::from_str::<Question>("seed = 1\nactions = \"a\"\nsudo = true").is_err());
     assert!(toml::from_str::<Question>("actions = \"a\"").is_err());

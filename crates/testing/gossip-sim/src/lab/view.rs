@@ -31,8 +31,9 @@ pub struct View {
     pub origin: Option<u16>,
     /// All peers, in the order they were added.
     pub peers: Vec<PeerView>,
-    /// Links: the lower peer, the higher peer, and flags. 1: the first forwards the origin's
-    /// broadcasts to the second; 2: the second to the first; 4: one end is dead.
+    /// The links, each as the lower peer number, the higher peer number and a set of bit flags.
+    /// Flag 1 means that the first peer forwards the origin's broadcasts to the second, flag 2
+    /// means the reverse, and flag 4 means that one of the peers is dead.
     pub edges: Vec<(u16, u16, u8)>,
     /// The names of the message kinds, by number.
     pub kinds: [LedgerKind; LedgerKind::ALL.len()],

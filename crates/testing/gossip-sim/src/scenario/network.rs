@@ -17,8 +17,8 @@ pub enum LatencyFile {
         /// Standard deviation of the logarithm.
         sigma: f64,
     },
-    /// Three regions; the region of a peer is its number modulo three. One-way latencies between
-    /// and within them.
+    /// A matrix of one-way latencies within and between three regions. A peer's region is its
+    /// number modulo three.
     Regions([[Wait; 3]; 3]),
 }
 

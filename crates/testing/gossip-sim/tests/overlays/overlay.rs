@@ -177,8 +177,8 @@ fn who_came_last_in_a_storm_of_joins_is_soon_known_to_about_as_many_as_who_came_
     for (_, peer) in cluster.sim.live() {
         peer.node.membership().contacts().filter_map(node_at).for_each(|node| known_to[node.index()] += 1);
     }
-    // Exclude the first hundred peers. Every peer joins through the very first, so its neighbours
-    // learn about all of them.
+    // Exclude the first hundred peers. All peers join through the first peer, so that peer's
+    // neighbours learn about every newcomer.
     let [early, late] = [100..300, 800..1_000].map(|range| known_to[range].iter().sum::<usize>() / 200);
     assert!(early <= 2 * late && late <= 2 * early, "{early} and {late}");
 }

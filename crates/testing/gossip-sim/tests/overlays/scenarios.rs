@@ -13,7 +13,8 @@ fn only_for_many(name: &str) -> &'static [Measure] {
         // Paths are shorter in a small overlay, so the extra round trip needed to build a new tree
         // is a larger fraction of the delivery time.
         "unseen-origin" => &[Measure::LdtOverBound],
-        // With few peers, 40 % of them are slow instead of 1 %.
+        // In the scaled-down overlay, the slow peers make up 40% of all peers instead of 1%, so the
+        // target for routing around them does not apply.
         "slow-60" | "slow-500" => &[Measure::RoutedAround],
         _ => &[],
     }

@@ -28,7 +28,7 @@ pub(super) fn manifest(has_triggers: bool, has_schedule: bool) -> Json {
     })
 }
 
-/// One attempt, as its worker sees it. Its methods return `None` when the attempt is over.
+/// The worker's side of one handler attempt. The methods return `None` once the attempt has ended.
 struct Conversation<'a> {
     site: &'a Site,
     call: CallId,
@@ -61,7 +61,8 @@ impl Site {
 }
 
 impl Conversation<'_> {
-    /// Sends a report. During the chaos phase, the worker may be slow, fail or die.
+    /// Sends a worker protocol message (a report) to the server. During the chaos phase, this may
+    /// simulate a slow, failing or crashed worker.
     async fn ask(&mut self, mut report: Json) -> Option<Json> {
         let shared = &self.site.shared;
         match if shared.phase.get() == Phase::Chaos { self.rng.below(400) } else { u64::MAX } {

@@ -63,8 +63,8 @@ impl Site {
         self.ledger.borrow_mut().is_judged = true;
     }
 
-    /// Stops the run at the first duplicate effect. A duplicated workflow doubles with each sleep,
-    /// so the run would otherwise never finish.
+    /// Stops the run at the first duplicate effect. Otherwise the run would never finish, because
+    /// the number of copies of a duplicated workflow doubles at each sleep step.
     pub(super) async fn watch_effects(self) {
         while matches!(self.shared.phase.get(), Phase::Beginning | Phase::Chaos) {
             pause(1000).await;
@@ -109,8 +109,8 @@ impl Site {
                 events.iter().filter_map(|(key, _)| EventKey::of_row(APP_EVENTS, key)).collect();
             let (now, first) = (self.apps.now(), &keys[..keys.len().min(10)]);
             self.wait_for(format!("{} events at {now:?}: {first:?}", events.len())).await;
-            // Advancing the wall clocks does not help an event whose delay began while the clocks
-            // were ahead, because that delay is measured on the monotonic clock.
+            // Do not advance the wall clocks if an event's delay began while the clocks were ahead.
+            // That delay is measured on the monotonic clock, so the event would not run any sooner.
             let has_stranded = keys.iter().any(|key| (now.0 + 10_000_000..key.due.0).contains(&key.since.0));
             idle = if events == before && !has_stranded { idle + 1 } else { 0 };
             if idle == IDLE_LOOKS {

@@ -25,8 +25,8 @@ pub async fn run(inner: Arc<Inner>) {
     }
     loop {
         {
-            // Re-register, as a real peer does, in case this host has been forgotten. It cannot
-            // rejoin if another directory has replaced it.
+            // Re-register, as a real peer does, in case this host has been forgotten. Registration
+            // fails if the host is now registered with a different data directory.
             let machine = &inner.place.machine;
             let _ = locked(&inner.board).join(machine.host, machine.store);
         }

@@ -243,8 +243,8 @@ impl Stage {
             self.on_one_of(machine..machine + 1, count).await
         };
         let writes = RefCell::new(Vec::new());
-        // Writes rows in both cohorts. No timestamp may be more than `ahead_millis` ahead, or a
-        // second behind.
+        // Writes rows in both cohorts, and checks that each timestamp is at most `ahead_millis`
+        // ahead of the true time and at most a second behind it.
         let write_within = async |ahead_millis: u64| {
             for _ in 0..8 {
                 let (sent, key) = (EPOCH_MICROS + self.micros(), writes.borrow().len().to_string());

@@ -76,7 +76,8 @@ pub async fn conclude(stage: &Stage) -> Result<Vec<Remains>, String> {
     let writes = stage.writes.borrow().clone();
     for (number, write) in writes.into_iter().enumerate() {
         let (region, id) = (&stage.regions[write.region], write.id.clone());
-        // The history checkers also need the cell to confirm that a write was rejected.
+        // Skip writes that are known to have committed, and writes to destroyed regions. The
+        // history checkers need a final outcome for every other write, including rejected writes.
         if write.origin.is_some() || !region.exists.get() {
             continue;
         }

@@ -324,9 +324,10 @@ impl Judge<'_> {
         Ok(())
     }
 
-    /// Checks that no snapshot contains part of a batch, or contains a write but not an earlier
-    /// write that finished before it began. Of a row's versions that were written during a
-    /// partition, only one is replicated.
+    /// Checks that replication preserves atomicity and order. A snapshot must not contain part of a
+    /// batch. If it contains a write, it must also contain the writes that finished before that
+    /// write began. The check allows for a row that was written several times during a partition,
+    /// in which case only one of its versions is replicated.
     fn order(&self, cell: &Remains, versions: &HeldRows) -> Result<(), String> {
         let facts = self.stage.facts.borrow();
         let Some(from) = facts.steady_from else { return Ok(()) };
@@ -366,8 +367,8 @@ impl Judge<'_> {
         Ok(())
     }
 
-    /// Checks that every listed conflict is real. With two cells, the winner's cell must list the
-    /// loser's last write.
+    /// Checks that every listed conflict really occurred. With two cells, the cell whose write won
+    /// must list the other cell's last write as a conflict.
     fn conflicts(&self, cell: &Remains, versions: &HeldRows) -> Result<(), String> {
         for conflict in &cell.conflicts {
             let row = Row { table: conflict.table, key: conflict.key.clone() };

@@ -114,7 +114,7 @@ impl Operator<'_> {
 
     async fn settle(&self) -> Result<(), String> {
         let stage = self.stage;
-        // The link status can be up to a second out of date.
+        // Wait for the link status to refresh, because it can be up to a second out of date.
         stage.pause(1_500).await;
         let is_settled = async || {
             for region in stage.living() {
@@ -244,7 +244,8 @@ impl Operator<'_> {
         // snapshot was taken.
         stage.apply_document(&stage.living(), 2).await?;
         stage.pause(stage.pick(&[stage.draw(3_000), 7_000])).await;
-        // The other two cells may sync with each other before the rollback is detected.
+        // Sometimes isolate the rolled-back cell, so that the other two cells sync with each other
+        // before the rollback is detected.
         if lagging.is_some() && stage.draw(2) == 0 {
             stage.wan.heal();
             stage.isolate(region);
@@ -253,7 +254,7 @@ impl Operator<'_> {
         Ok(())
     }
 
-    /// A region is unreachable, perhaps for longer than the history is kept.
+    /// Makes a region unreachable, sometimes for longer than the history retention period.
     async fn outage(&mut self, region: usize) -> Result<(), String> {
         self.stage.isolate(region);
         for _ in 0..3 {

@@ -180,13 +180,16 @@ type PeerJob = Box<dyn FnOnce(Geo) -> LocalBoxFuture<'static, ()>>;
 pub struct Facts {
     /// When the initial syncs for the latest group document completed.
     pub linked_at: u64,
-    /// From this moment on no full sync is needed, so batches must arrive whole and in order.
+    /// The time after which no full sync is needed, so that batches must be replicated atomically
+    /// and in order.
     pub steady_from: Option<u64>,
-    /// From this moment on a cell may have missed deletions whose tombstones have been removed.
+    /// The time after which a cell may have missed deletions whose tombstones have since been
+    /// garbage-collected.
     pub away_from: Option<u64>,
     /// When the first failover began.
     pub taken_over_at: Option<u64>,
-    /// Whether a failover has abandoned two cells, and thus perhaps both copies of a write.
+    /// Whether a failover has abandoned two cells, in which case both copies of a write may have
+    /// been lost.
     pub has_given_up_two: bool,
     /// The timestamp up to which the original writer's writes had been replicated, as reported by
     /// the run's only failover.
@@ -316,7 +319,8 @@ impl Stage {
         self.when(|| end <= self.micros()).await;
     }
 
-    /// The scenario is polled after each step, so it needs no waker.
+    /// Waits until `holds` returns true. No waker is needed, because the scenario is polled after
+    /// every simulation step.
     async fn when(&self, holds: impl Fn() -> bool) {
         std::future::poll_fn(|_| if holds() { Poll::Ready(()) } else { Poll::Pending }).await;
     }

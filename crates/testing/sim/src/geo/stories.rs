@@ -440,7 +440,7 @@ impl Stage {
         Ok(())
     }
 
-    /// The group gains a table and a cell, perhaps after its writer has changed.
+    /// Adds a table and a cell to the replication group, sometimes after changing the writer cell.
     async fn growth(&self) -> Result<(), String> {
         if self.draw(2) == 0 {
             self.insist("a hand-over", 0, async |cell| cell.hand_over(GROUP, "nyc", None, soon()).await)

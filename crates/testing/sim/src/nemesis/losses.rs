@@ -17,8 +17,9 @@ impl<S: System> Nemesis<S> {
         calm && copies && self.wiped.is_none() && self.rotten.is_none()
     }
 
-    /// Makes a machine lose acknowledged data, if that is planned and there are no other faults.
-    /// Returns true while it waits for a calm period, in which there must be no new faults.
+    /// Makes a machine lose acknowledged data, if such a fault is planned and no other fault is
+    /// active. Returns `true` while waiting for a fault-free period, during which the caller must
+    /// not inject new faults.
     pub(super) fn forget_something(&mut self, sim: &mut turmoil::Sim<'_>) -> bool {
         let now = self.shared.millis();
         let Some(Amnesia { fault, victim, until, copy, .. }) = &self.amnesia else { return false };

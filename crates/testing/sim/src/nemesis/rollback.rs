@@ -9,8 +9,8 @@ use crate::system::System;
 use skein_storage::drives::MemDrives;
 use std::collections::{BTreeMap, VecDeque};
 
-/// How long after a snapshot the other peers have saved a newer rollback detection mark, which lets
-/// them detect that the snapshot was restored.
+/// The time after a snapshot by which the other peers will have saved a newer rollback detection
+/// mark. From then on, they can detect that the snapshot has been restored.
 const RECOGNISED_MILLIS: u64 = 6000;
 
 #[derive(Debug, Clone, Copy)]
@@ -96,7 +96,8 @@ impl Incident {
             ]);
         }
         if rollback == Rollback::LostDisks {
-            // The lost directories turn up again, and must not disturb the recovered cell.
+            // Sometimes bring back the lost data directories, to check that they do not disrupt the
+            // recovered cell.
             if rng.one_in(2) {
                 steps.push(HoldClients(true));
                 steps.extend(others.iter().copied().map(Start).chain([Wait(8000)]));

@@ -248,8 +248,8 @@ fn a_host_that_a_cohort_to_be_needs_is_not_forgotten() {
     assert!(replica.command(Command::Forget { host: HostId(4) }).is_ok());
     assert!(matches!(replica.command(Command::Forget { host: HostId(5) }), Err(Refusal::LastCopies { .. })));
     assert!(replica.command(Command::Forget { host: HostId(6) }).is_ok());
-    // The group is not initialised and has no other initial member, so a different directory is
-    // acceptable.
+    // The host may replace its directory, because the Raft group is not initialised yet and has no
+    // other initial member.
     assert!(replica.command(Command::Forget { host: HostId(2) }).is_ok());
     replica.command(Command::Join { host: HostId(2), store: StoreId(9) }).unwrap();
     assert_eq!(replica.change().cohorts[0].founders, BTreeMap::from([(HostId(2), StoreId(9))]));

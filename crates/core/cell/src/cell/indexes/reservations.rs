@@ -22,7 +22,7 @@ use tokio::time::{Instant, sleep};
 /// The reservation TTL. Like a transaction outcome, a reservation is retained far longer than any
 /// request runs.
 const RESERVATION_KEPT: Ttl = Ttl::fixed(86_400);
-/// After waiting for this long, a transaction aborts the one that holds the reservation.
+/// How long a transaction waits for a reservation before aborting the transaction that holds it.
 const ABORT_AFTER: Duration = Duration::from_secs(2);
 /// Breaks deadlocks: when two transactions wait for each other, the one with the higher ID waits
 /// this much longer before aborting the other, so it is aborted first.

@@ -43,8 +43,8 @@ pub(crate) struct CohortRows {
 }
 
 impl CohortRows {
-    /// Fails if a version that the window [needs](skein_model::Window::needs_all) is no longer
-    /// available.
+    /// Creates a reader for one cohort's rows. Reads fail if a version that the scan's time window
+    /// [needs](skein_model::Window::needs_all) is no longer available.
     ///
     /// `closed` indicates whether the scan's timestamp is known to be closed, so that the leader
     /// need not be asked first.

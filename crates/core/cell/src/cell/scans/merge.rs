@@ -29,7 +29,8 @@ pub(crate) type Chunk = (Vec<ScanRow>, Option<ScanPosition>);
 
 /// A source of rows from one cohort.
 pub(crate) trait RowSource: Send + Sync + 'static {
-    /// Reads the rows starting at a position. An empty chunk may be followed by more.
+    /// Reads a chunk of rows starting at the given position. An empty chunk does not imply the end
+    /// of the scan.
     fn chunk(
         &self,
         from: ScanPosition,
@@ -118,15 +119,15 @@ impl Merge {
         }
     }
 
-    /// An approximate upper bound on the bytes of rows buffered if the scan continues, excluding
-    /// the values charged to the meter. 0 at the end.
+    /// An approximate upper bound on the bytes of row data buffered if the scan continues,
+    /// excluding values charged to the meter. Zero once the scan is complete.
     pub(crate) fn held_bytes_max(&self) -> usize {
         let is_open = |it: &&Stream| !it.rows.is_empty() || !matches!(it.next, NextChunk::End);
         self.streams.iter().filter(is_open).count() * 2 * self.budget.bytes
     }
 
-    /// The first key that may still have rows to return. `None` at the end. For ascending scans
-    /// only.
+    /// The first key that may still have rows to return, or `None` if the scan is complete. Valid
+    /// only for ascending scans.
     pub(crate) fn position(&self) -> Option<bytes::Bytes> {
         let of_stream = |stream: &Stream| match (stream.rows.front(), &stream.next) {
             (Some(row), _) => Some(row.key.clone()),
@@ -199,7 +200,7 @@ impl Merge {
 }
 
 impl Stream {
-    /// Requests the next chunk, unless there is none or it is being read.
+    /// Requests the next chunk, unless the stream has ended or a request is already in flight.
     fn read(&mut self, budget: ChunkBudget) {
         if let NextChunk::From(from) = &self.next {
             let (chunk, meter) = (self.source.chunk(from.clone(), budget), self.meter.clone());

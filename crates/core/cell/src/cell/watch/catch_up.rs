@@ -57,7 +57,8 @@ impl Delivered {
     }
 }
 
-/// A range of keys that the pass has yet to read, and the versions in it that were returned before.
+/// A key range that the catch-up scan has yet to read, with a record of which of its versions have
+/// already been delivered.
 struct Ahead {
     end: Option<Bytes>,
     delivered: Delivered,
@@ -112,7 +113,8 @@ impl CatchUp {
         }
     }
 
-    /// At the end of the pass, the timestamp up to which everything was returned.
+    /// Once the catch-up scan is complete, the timestamp up to which all versions have been
+    /// returned.
     pub(super) fn until(&self) -> TxClock {
         self.until
     }
@@ -129,8 +131,8 @@ impl CatchUp {
         Ok(())
     }
 
-    /// The next versions, within the budget. Empty at the end. Cancel safe; after an error the call
-    /// may be retried.
+    /// Returns the next row versions that fit in the budget. An empty result means that the
+    /// catch-up scan is complete. This method is cancel safe, and may be retried after an error.
     pub(super) async fn next(&mut self, rows: usize, bytes: usize) -> Result<Vec<ScanRow>, RequestError> {
         let budget = ChunkBudget { rows: rows.max(1), bytes: bytes.max(1) };
         loop {

@@ -138,9 +138,9 @@ impl Live {
         take_merged(&mut self.streams, ChunkBudget { rows: rows_max.max(1), bytes: bytes_max.max(1) })
     }
 
-    /// The timestamp up to which all rows have been taken, and after which none has. Call this when
-    /// there is [nothing to take](Live::take). `None` in the middle of a transaction, when more of
-    /// its rows may follow.
+    /// Returns a timestamp such that all changes up to it, and no later changes, have been
+    /// delivered. Call this once `Live::take` returns no more rows. Returns `None` if a transaction
+    /// may have been only partly delivered.
     pub(super) fn closed(&self) -> Option<TxClock> {
         closed(&self.streams)
     }
@@ -148,7 +148,8 @@ impl Live {
     /// Waits for more changes from any cohort. Cancel safe.
     pub(super) async fn more(&mut self) -> Result<(), Moved> {
         let count = self.streams.len();
-        // With a single cohort, a long poll cannot delay rows from other cohorts.
+        // Use the maximum long-poll duration if there is only one cohort, because the wait cannot
+        // then delay rows from other cohorts.
         let hold = if count == 1 { HOLD_MAX } else { HOLD };
         for (at, stream) in self.streams.iter_mut().enumerate() {
             if stream.rows.is_empty() && !stream.pulling {

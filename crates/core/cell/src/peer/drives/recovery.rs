@@ -153,7 +153,7 @@ impl DirectoryRecovery {
             let none =
                 || format!("{} has no readable file {RECOVERY_FILE}; specify another drive", path.display());
             let newest = newest.ok_or_else(none)?;
-            // Another drive may be mounted at the path of a dead one, so all paths are tried.
+            // Try all paths, because a working drive may now be mounted at a failed drive's path.
             let mut paths = newest.0.table.additional().into_iter().map(|(_, path)| path);
             let Some(next) = paths.find(|it| !found.contains_key(it)) else { break newest.clone() };
             let drive = FoundDrive::at(&next, &files).and_then(|it| match it.label.store == store {

@@ -18,7 +18,8 @@ pub(super) const BOOK_MAX: usize = 4096;
 /// The content of the file.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Memory {
-    /// The incarnation of the last run. The next one must be greater.
+    /// The incarnation number used by the previous process run. The next run must use a higher
+    /// number.
     pub(super) incarnation: u64,
     /// Whether an operator asked this peer to drain.
     pub(super) draining: bool,

@@ -94,8 +94,8 @@ async fn addresses_of_hosts_that_share_a_group_are_durable_at_once_and_others_so
     assert_eq!(kept(), [0u64; 0]);
     second.gossip.keep_addrs([HostId(1), HostId(3)].into()).await;
     assert_eq!(kept(), [1]);
-    // Host 3, whose address must be saved immediately, starts later. So does host 4, whose address
-    // need not be.
+    // Start hosts 3 and 4. Only host 3 was passed to `keep_addrs`, so only its address is saved
+    // immediately.
     let _third = start(&wires, &MemDisk::new(), 3, 6278, &[(1, 6278)]).await;
     second.sees(|view| view.peers.contains_key(&HostId(3))).await;
     tokio::time::sleep(Duration::from_millis(1)).await;

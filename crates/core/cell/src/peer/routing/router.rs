@@ -360,12 +360,14 @@ impl Router {
         let deadline = Instant::now().checked_add(ask.timeout).map_or(deadline, |it| it.min(deadline));
         let cohort = self.replica(ask.group).ok_or(RequestError::NotLeader { leader: None })?;
         ask.check_access(self.access())?;
-        // The new cohort's ownership has not been restricted yet, so its replica would serve any
-        // row even though it has not imported any.
+        // Reject a request that reaches a new cohort before its first import has started. Until
+        // then the cohort owns all rows by default, so it would serve rows that it has not
+        // imported.
         if ask.ahead && !cohort.owned().limited {
             return Err(RequestError::Moved { ambiguous: None });
         }
-        // The request may be a retry, may be retried later, or may have been delayed.
+        // Always execute a forwarded request idempotently, because it may be a retry, may be
+        // retried later, or may have been delayed.
         execute(&cohort, self, ask.request, true, deadline).await
     }
 }
@@ -514,8 +516,8 @@ pub(crate) fn attempt(error: RequestError, host: HostId) -> Attempt<RowResponse>
         RequestError::Waited { .. } => Attempt::Busy(error),
         RequestError::Moved { .. } => Attempt::Moved,
         RequestError::Unknown { why, .. } => Attempt::Ambiguous(why),
-        // The replica failed at an unknown point, so the remaining replicas may still complete the
-        // request.
+        // The outcome is ambiguous: the replica failed at an unknown point in the request, which
+        // the remaining replicas may still complete.
         RequestError::Damaged { detail } | RequestError::DiskFailed { detail } => {
             Attempt::Ambiguous(format!("{host}: {detail}"))
         }

@@ -43,8 +43,8 @@ impl Routes {
         let old = |position: usize| {
             let (cohort, facts) = (&state.atlas.cohorts[position], &state.cohorts[position]);
             let mut hosts: Vec<HostId> = cohort.hosts().collect();
-            // After a move that was cancelled, a host that the atlas no longer names may still
-            // lead.
+            // Include voters left over from a cancelled move. They are no longer in the atlas, but
+            // one of them may still be the leader.
             hosts.extend(
                 facts.lingering_voters.iter().filter(|host| !cohort.hosts().any(|named| named == **host)),
             );

@@ -251,7 +251,8 @@ fn transaction_bytes(tx: &Transaction) -> usize {
                 WriteOp::Change(patch) => patch.len() + 32,
                 WriteOp::Hold | WriteOp::Delete => 0,
             };
-            // A replicated write that loses a conflict writes a conflict record instead.
+            // Allow space for a conflict record, which replaces a replicated write if that write
+            // loses a conflict.
             let copy = if op.or_skip { skein_model::Conflict::BYTES_MAX } else { 16 };
             op.key.len() + value + 32 + op.origin.map_or(0, |_| copy)
         })

@@ -49,7 +49,8 @@ impl Indexed {
         let size = |index_keys: &IndexKeys| {
             index_keys.iter().flatten().map(|index_key| write_bytes(index_key.len() + op.key.len())).sum()
         };
-        // A row with too many index keys predates the index and was never added to it.
+        // If the old value exceeds the limit on index keys, treat it as having none: it predates
+        // the index and was never indexed.
         let old =
             indexes.iter().map(|index| Ok(index.index_keys_within(old_value, budget)?.unwrap_or_default()));
         let old: IndexKeys = old.collect::<Result<_, OverBudget>>()?;
@@ -150,8 +151,8 @@ impl IndexChange {
             removed.for_each(|index_key| write(index_key, None));
             for index_key in new.iter().filter(|index_key| renews || old.binary_search(index_key).is_err()) {
                 write(index_key, Some(Marker::value()));
-                // Another cell has already accepted a replicated write, so this cell cannot reject
-                // it.
+                // Skip the uniqueness check for a replicated write. Another cell has already
+                // accepted the write, so this cell cannot reject it.
                 if !index.is_unique || !Origin::is_local(op.origin) || planted::is(Bug::UnreservedKey) {
                     continue;
                 }

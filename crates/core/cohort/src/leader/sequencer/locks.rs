@@ -63,8 +63,8 @@ impl Sequencer {
 
     /// Refreshes the lookup results for a request in the lock queue.
     pub fn keep_current(&self, tx: &Transaction, observed: &mut Observed) {
-        // The refresh is complete only if no version written since the lookup can have been
-        // evicted.
+        // Skip the refresh if any version written since the lookup may have been evicted from the
+        // cache, because the result would be incomplete.
         if observed.sequence < self.forgotten.max(self.table_event)
             || self.applied <= observed.sequence
             || has_changes(tx)
@@ -361,7 +361,8 @@ impl Sequencer {
             }
         }
         if intent.attempt.staged.is_some() {
-            // The record remains without its rows until all participants know the outcome.
+            // The anchor keeps the transaction's record, without any row locks, until all
+            // participants know the outcome.
             self.locks.insert(Arc::new(intent.as_committed(time)));
         }
         Verdict::TxState { standing: TxState::Decided(outcome), sequence }

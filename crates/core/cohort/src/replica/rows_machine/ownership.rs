@@ -153,7 +153,8 @@ impl Opened {
             shared.slice_opened();
             let owned = self.ownership.owned.clone();
             shared.ownership_changed(self.ownership, owned);
-            // This call restarts TTL expiry, which must see the slice as owned.
+            // Call this again after publishing the ownership, because it restarts the TTL expiry
+            // scan, which must see the slice as owned.
             shared.slice_opened();
         }
     }

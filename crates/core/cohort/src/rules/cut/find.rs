@@ -83,7 +83,8 @@ where
         let round = asked.elapsed();
         if planted::is(Bug::SkippedCut) {
             if planted::guide().is_some() {
-                // Simulates a slow peer. The bug is visible only if two writes precede the scan.
+                // Simulate a slow peer, because the planted bug is visible only if two writes
+                // precede the scan.
                 tokio::time::sleep(Duration::from_millis(500)).await;
             }
             return Ok(present);

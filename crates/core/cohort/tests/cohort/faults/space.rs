@@ -32,7 +32,8 @@ async fn fill(cohort: &Cohort, journal: &Journal, first: u64, bytes: usize, at_o
     panic!("the drive never filled up");
 }
 
-/// The log and the store detect freed space within a few milliseconds.
+/// Retries an operation until space is available. The log and the store take up to a few
+/// milliseconds to detect freed space.
 async fn until_there_is_room<T, F>(attempt: impl Fn() -> F) -> T
 where
     F: Future<Output = Result<T, RequestError>>,

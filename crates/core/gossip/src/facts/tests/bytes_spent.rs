@@ -76,8 +76,8 @@ fn catching_up_costs_bytes_in_proportion_to_what_was_missed() {
     }
 }
 
-/// Two linked peers that know `known` others, where one peer lacks some changes. No bytes are
-/// counted yet.
+/// Sets up two linked peers that know `known` other peers. One of the two is missing some changes.
+/// No traffic has been counted yet.
 fn about_to_catch_up(known: u64) -> Net {
     let mut net = Net::of(2, 3);
     for owner in 0..known {

@@ -85,8 +85,8 @@ impl Halves {
             .or_else(|| (end - rest.len()..end).find(is))
     }
 
-    /// Appends the number. `spare` is how many more to reserve when the list is full; the usual
-    /// doubling would waste memory permanently.
+    /// Appends a number. If the list is full, reserves room for `spare` more numbers, because the
+    /// usual doubling would waste memory permanently.
     pub(super) fn push(&mut self, number: u32, spare: usize) {
         let (upper, lower) = halves(number);
         let name = match self.name_of(upper) {

@@ -76,7 +76,7 @@ pub(crate) enum Happens {
     Kill {
         at: u64,
     },
-    /// Peers that lack the query get it from neighbours that have it.
+    /// A broadcast repair, in which peers that missed the query receive it from their neighbours.
     Mend,
 }
 

@@ -164,8 +164,8 @@ fn a_renamed_table_moves_no_right() {
     // The stored state knows the table's ID, so the schema is not consulted again.
     let user = again.authenticate(new_token(1, "u").id, &new_token(1, "u").hash, NOW).unwrap();
     assert!(user.allows(&Action::Get(TableRef::Table(TableId(10)), b"")));
-    // The name now refers to a different table. The list keeps the original binding until the name
-    // is removed from it.
+    // The name now refers to a different table. The permissions stay bound to the original table
+    // until the name is removed from the access list.
     let renamed = |name: &str| (name == "a").then_some(TableId(77));
     let moved = AccessRefusal::TableMoved { table: "a".into() };
     assert_eq!(again.put_list(again.text(), None, renamed), Err(moved));

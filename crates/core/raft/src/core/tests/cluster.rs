@@ -262,8 +262,8 @@ impl Cluster {
         }
     }
 
-    /// Replaces a replica's rows by a snapshot. Like the core's owner, it replaces the rows first
-    /// and then the log.
+    /// Installs a snapshot on a replica. As in production, the rows are replaced first and then the
+    /// log.
     fn install(&mut self, node: u64, last: LogId, membership: StoredMembership) {
         while self.sync_one(node) {}
         if !self.cores.contains_key(&node) || last.index < self.core(node).committed() {

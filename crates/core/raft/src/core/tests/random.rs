@@ -65,7 +65,8 @@ impl Cluster {
         let _ = self.change(leader, change);
     }
 
-    /// Like the core's owner, ends the term of a leader whose transferee does not take over.
+    /// Ends a leader's term if its leadership transfer does not complete, as the production code
+    /// does.
     fn end_handovers(&mut self) {
         for node in self.nodes() {
             self.update(node, |core, now| {

@@ -364,8 +364,8 @@ fn sorted(positions: Vec<u32>, chunks: &Chunks) -> Vec<u32> {
     marked.into_iter().map(|(_, Reverse(at))| at).collect()
 }
 
-/// Packs the first [`MARKED_BYTES`] into an order-preserving integer. The last byte holds the byte
-/// count, plus one if more bytes follow.
+/// Packs the first [`MARKED_BYTES`] bytes of the input into an order-preserving integer. Its lowest
+/// byte holds the number of bytes packed, plus one if the input is longer.
 fn mark(bytes: &[u8]) -> u64 {
     let marked = bytes.iter().zip((1..=MARKED_BYTES).rev());
     let count = bytes.len().min(MARKED_BYTES + 1) as u64;

@@ -29,9 +29,10 @@ pub(super) struct CompactionPause {
 }
 
 impl CompactionPause {
-    /// Called about once per millisecond of merging. Pauses if there have been writes since the
-    /// last call and no merge is urgent. A full keyspace compaction never pauses, because its
-    /// duration determines when the next one may start.
+    /// Throttles a compaction, which calls this about once per millisecond of work. Pauses if there
+    /// have been writes since the last call and no merge is urgent. A full keyspace compaction
+    /// never pauses, because the interval before the next full compaction is derived from its
+    /// duration.
     pub(super) fn look(&mut self, shared: &LsmShared, keyspace: Keyspace) {
         let written = shared.visible.load(Ordering::Relaxed);
         let (runs, max) = (shared.images[keyspace.slot()].sizes().l0_runs, runs_max(keyspace));

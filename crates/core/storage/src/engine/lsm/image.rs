@@ -186,7 +186,8 @@ impl Image {
         let fresh = Arc::new(tables(tree));
         let one_at_a_time = lock(&self.change);
         let old = self.parts();
-        // If a later update finished first, its tables already include this change.
+        // Keep the newer table list. If a later update finished first, its list already includes
+        // the result of this flush or compaction.
         let tables = if old.tables.version < fresh.version { fresh } else { old.tables.clone() };
         let is_left = |buffer: &&Arc<Buffer>| !flushed.iter().any(|flushed| Arc::ptr_eq(flushed, buffer));
         let frozen = old.frozen.iter().filter(is_left).cloned().collect();

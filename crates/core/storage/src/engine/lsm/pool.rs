@@ -239,7 +239,8 @@ impl EnginePool {
     /// Changes the memory limits; see [`Drives::set_memory`](crate::drives::Drives::set_memory).
     pub fn set_memory(&self, cache_bytes: u64, write_buffer_bytes: u64) {
         let core = self.core();
-        // The row cache shrinks last, because without it writes must search the tables.
+        // Shrink the block cache before the row cache, because a write that misses the row cache
+        // must search the SSTables for the previous version.
         let newest = core.newest.full().min(cache_bytes / 8 * 7);
         core.ballast.leave(&core.cache, cache_bytes - newest);
         core.newest.set_bytes_max(newest);
@@ -515,8 +516,8 @@ impl Core {
         self.report_progress();
     }
 
-    /// Call after a checkpoint; after a failed one, `retry` is the time to wait before the next
-    /// attempt.
+    /// Records the end of a checkpoint. If the checkpoint failed, `retry` is the delay before the
+    /// next attempt.
     pub(super) fn finish_checkpoint(&self, shared: Arc<LsmShared>, retry: Option<Duration>) {
         let number = shared.number;
         self.finish(shared, |wanted| {

@@ -26,8 +26,8 @@ impl LsmShared {
         lock(&self.seen.0[keyspace.slot()]).extend(version.iter_tables().map(Table::id));
     }
 
-    /// Removes unfinished tables, unless a checkpoint or compaction is writing some. Call after a
-    /// failure.
+    /// Removes unfinished table files after a failed checkpoint or compaction. Does nothing while
+    /// another checkpoint or compaction is writing tables.
     pub(super) fn sweep(&self) {
         let (Ok(_no_checkpoint), Ok(_no_compaction)) =
             (self.checkpoint.try_lock(), self.compacting.try_write())

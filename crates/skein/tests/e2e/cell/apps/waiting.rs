@@ -75,8 +75,8 @@ fn events_for_tomorrow_delay_neither_a_new_leader_nor_a_start() {
         }
     }
     assert_latency(delay, Duration::from_secs(2));
-    // The count is approximate: an event that runs while a new leader is recounting may be
-    // subtracted.
+    // The number of waiting events is approximate: it can be too low if an event runs while a new
+    // leader is recounting the queue.
     let waiting = || peers[0].get("/q@").json()["handlers"]["job"]["waiting"].as_u64();
     within(|| (waiting()?.abs_diff(events) <= 10).then_some(()));
 }

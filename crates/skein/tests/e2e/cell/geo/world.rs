@@ -254,7 +254,8 @@ fn relay(from: &str, to: &str, target: &str, network: &Arc<Mutex<Network>>) -> S
                 continue;
             }
             let Ok(far) = TcpStream::connect(&target) else { continue };
-            // A socket that has been shut down no longer has a peer address.
+            // Discard closed connections. A socket that has been shut down no longer has a peer
+            // address.
             network.open.retain(|(.., socket)| socket.peer_addr().is_ok());
             for (source, sink) in [(&near, &far), (&far, &near)] {
                 let _ = sink.set_nodelay(true);

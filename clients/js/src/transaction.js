@@ -121,7 +121,7 @@ export class Run {
   async commit() {
     if (this.torn) return "conflict";
     if (this.#createUndone) {
-      throw new Invalid("the transaction deletes a row that it created; read the row first");
+      throw new Invalid("cannot create and then delete a row without reading it first");
     }
     if (this.#writes.size === 0) return (await this.#isCurrent()) ? "committed" : "unproven";
     const ops = [...this.#writes.values()];

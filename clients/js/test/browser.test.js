@@ -27,5 +27,5 @@ test("the common cases in Chromium", { skip: !executablePath }, async (t) => {
     await t.test(name, () => page.evaluate(run, [name, index + 1]));
   }
   const elsewhere = async () => (await import("/console/client/index.js")).connect("localhost:1");
-  await assert.rejects(page.evaluate(elsewhere), /no CORS/);
+  await assert.rejects(page.evaluate(elsewhere), /does not support CORS/);
 });

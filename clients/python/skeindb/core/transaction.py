@@ -186,7 +186,7 @@ class Runs:
         run.done = True
         if not run.is_torn():
             if run.create_undone:
-                why = "it deletes a row that it created; read the row before you create it"
+                why = "cannot create and then delete a row without reading it first"
                 raise Invalid("transaction", why)
             if not run.writes:
                 # A read at a cell-wide timestamp cannot conflict, so it may exceed `tries`.

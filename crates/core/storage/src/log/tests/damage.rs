@@ -130,7 +130,10 @@ fn the_loss_of_any_segment_in_use_is_noticed_also_without_a_close() {
     let damaged = crashed.killed();
     damaged.remove(CONTROL_NAME).unwrap();
     let error = try_open(&damaged).unwrap_err().to_string();
-    assert!(error.starts_with("memory/log.control is missing: there are"), "{error}");
+    assert!(
+        error.starts_with("memory/log.control is missing: ") && error.contains("segments depend on"),
+        "{error}"
+    );
 }
 
 #[test]

@@ -209,7 +209,8 @@ impl Links {
         self.at_address(addr).find(|(_, neighbour)| neighbour.peer.addr == addr).map(|(link, _)| link)
     }
 
-    /// The neighbours whose address has the same tag.
+    /// The neighbours whose address has the same tag as `addr`. Different addresses can share a
+    /// tag, so callers must also compare the full address.
     #[inline]
     fn at_address(&self, addr: Addr) -> impl Iterator<Item = (Link, &Neighbour)> {
         let same = places_of(tag(addr), &self.tags).and(self.up);

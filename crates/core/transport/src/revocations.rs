@@ -89,7 +89,8 @@ impl Connections {
         let fetches: Vec<_> = sources.iter().map(|name| self.fetch_lists(name, deadline)).collect();
         let lists = join_all(fetches).await.into_iter().flatten().map(|list| (list.0.identity.host, list));
         self.revocations.by_source.send_modify(|known| known.extend(lists));
-        // Capped, so that a round that was itself suspended does not count as recent.
+        // Cap the time, so that the lists do not count as fresh if the process was suspended during
+        // the requests.
         *fetched = Some(Instant::now().min(deadline));
     }
 

@@ -12,7 +12,9 @@ pub fn read() -> io::Result<Vec<u8>> {
     input.read_exact(&mut length)?;
     let length = u32::from_le_bytes(length) as usize;
     if BYTES_MAX < length {
-        return Err(io::Error::other(format!("the host sent a frame of {length} bytes")));
+        return Err(io::Error::other(format!(
+            "the host sent a frame of {length} bytes; the limit is {BYTES_MAX}"
+        )));
     }
     let mut frame = vec![0; length];
     input.read_exact(&mut frame)?;

@@ -1,9 +1,9 @@
 //! Checks optimistic concurrency control: a transaction that requires its rows to be unchanged must
 //! not commit if they have changed.
 //!
-//! Violations are visible directly in the stored versions, whereas [`super::serial`] detects them
-//! only if another transaction completes a cycle. Examples are lost updates, write skew, and
-//! changes to a held row.
+//! Violations include lost updates, write skew, and changes to a row that the transaction depends
+//! on but does not write. This check finds them directly in the stored versions, whereas
+//! [`super::serial`] detects them only if another transaction completes a cycle.
 
 use super::{Asked, CallResult, Demand, History, Row, Truth, Violation};
 use skein_model::TxClock;

@@ -282,7 +282,7 @@ impl Facts {
     fn plausible(&self, ours: Option<&Record>, new: &Record) -> Result<(), Refused> {
         ours.map_or(Ok(()), |ours| self.plausible_leap(ours.version, new.version))?;
         if new.body().len() > self.config.record_bytes_max {
-            return Err(Refused::Implausible("the attributes exceed their owner's size limit"));
+            return Err(Refused::Implausible("the attributes exceed the per-peer size limit"));
         }
         if new.entries().count() > self.config.keys_max {
             return Err(Refused::Implausible("the attributes exceed their owner's key limit"));

@@ -144,7 +144,7 @@ fn open_segments(
         if !generations.contains(&generation) {
             return Err(LogError::Missing {
                 file: disk.describe(&segment_name(generation)),
-                why: format!("the log consists of the segments {first} to {}", control.last),
+                why: format!("the log requires segments {first} to {}", control.last),
             });
         }
         segments.push(Arc::new(Segment::open(disk, control.salt, generation)?));

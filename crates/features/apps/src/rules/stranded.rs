@@ -1,9 +1,9 @@
 //! Recovery of delayed events that were written before the wall clock was set back.
 //!
-//! A delay that starts while the clock is five days ahead ends five days late. Such an event is
-//! *stranded*, and can be recognised because its key shows a delay that started in the future. Once
-//! the event is found, its full delay is restarted on the monotonic clock, after which it is
-//! released. It therefore never runs early, even if the original clock setting was correct.
+//! An event that is scheduled while the clock is five days ahead would run five days late once the
+//! clock is corrected. Such an event is *stranded*: the start time in its key is in the future.
+//! Its full delay is restarted on the monotonic clock, and the event is released when that delay
+//! ends. The event therefore never runs early, even if the original clock setting was correct.
 
 use super::rows::{between, later};
 use skein_model::TxClock;

@@ -35,7 +35,7 @@ pub(super) struct Memory {
 
 /// Reads the saved addresses of other peers. Works before gossip has started.
 pub(crate) async fn saved_addrs(disk: std::sync::Arc<dyn Disk>) -> Vec<SocketAddr> {
-    // A read error also prevents gossip from starting, and is reported there.
+    // Ignore read errors, because gossip reads the same file at startup and reports them.
     let Ok(Ok(memory)) = skein_storage::blocking(move || Memory::load(&*disk)).await else {
         return Vec::new();
     };

@@ -144,7 +144,7 @@ fn versions_that_no_owner_reaches_are_refused() {
 fn facts_over_their_owners_budget_are_refused() {
     let mut net = net();
     let refused = net.unmoved(|net| net.lie(vec![whole(50, version(1, 1), &[("k", &[0; 4096])])]));
-    assert_eq!(refused, Err(Refused::Implausible("the attributes exceed their owner's size limit")));
+    assert_eq!(refused, Err(Refused::Implausible("the attributes exceed the per-peer size limit")));
     let keys: Vec<String> = (0..65).map(|key| format!("k{key:02}")).collect();
     let entries: Vec<(&str, &[u8])> = keys.iter().map(|key| (key.as_str(), &[][..])).collect();
     let refused = net.unmoved(|net| net.lie(vec![whole(50, version(1, 1), &entries)]));

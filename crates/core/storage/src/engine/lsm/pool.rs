@@ -2,9 +2,9 @@
 //! few threads.
 //!
 //! The write buffer is a memory budget shared by all engines. When active buffers use half of it,
-//! engines are checkpointed in descending order of buffered data. Writers stall only when the
-//! budget is exhausted. Threads sleep until there is work, so an idle engine costs only a map
-//! entry.
+//! engines are checkpointed in descending order of buffered data. Writers stall when the budget is
+//! exhausted or compaction lags. Threads sleep until there is work, so an idle engine costs only a
+//! map entry.
 
 use super::background;
 use super::ballast::Ballast;

@@ -24,7 +24,7 @@ pub enum Class {
     Other,
 }
 
-/// An event that a peer reports for measurements.
+/// An event that a peer reports so that the simulator can collect metrics.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Report {
     /// A broadcast arrived at a peer other than its origin.

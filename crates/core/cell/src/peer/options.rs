@@ -285,7 +285,9 @@ pub enum OpenError {
     #[error(transparent)]
     Catalog(#[from] OpenCatalogError),
     /// The catalog's file is missing, though the log has entries that depend on it.
-    #[error("{file} is damaged: it is missing, but the log contains entries that depend on it")]
+    #[error(
+        "the data directory is damaged: {file} is missing, but the log contains entries that depend on it"
+    )]
     CatalogGone {
         /// The missing file.
         file: String,

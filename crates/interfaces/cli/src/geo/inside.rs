@@ -74,7 +74,9 @@ fn compare(peers: &[PeerSums]) -> (Vec<String>, bool) {
         ));
     }
     lines.push(match (differs, unread.is_empty()) {
-        (true, _) => format!("different: {read}; replace the peer whose replica differs from the others"),
+        (true, _) => format!(
+            "different: found a mismatch among {read}; replace the peer whose replica differs from the others"
+        ),
         (false, false) => format!("incomplete: no difference in {read}"),
         (false, true) => format!("equal: {read}"),
     });

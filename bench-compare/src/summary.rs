@@ -21,7 +21,7 @@ pub enum SummaryError {
         source: io::Error,
     },
     /// A round's file is not valid load generator output.
-    #[error("understand {path}")]
+    #[error("parse {path}")]
     Json {
         /// The file.
         path: PathBuf,

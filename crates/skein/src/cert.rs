@@ -34,7 +34,7 @@ fn ca(dir: &Path) -> Result<String, CliError> {
     let pem = make_ca().map_err(|e| CliError::new(Exit::Failed, what).because_of(&e))?;
     keep(what, dir, CA, &pem)?;
     Ok(format!(
-        "created {} and {}\nEvery peer needs the first file. The second one signs certificates: keep it \
+        "created {} and {}\nEvery peer needs the first file. The second signs certificates: keep it \
          on this machine.\nnext:  skein cert peer HOST --ca {}",
         certificate.display(),
         key.display(),

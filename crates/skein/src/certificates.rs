@@ -158,7 +158,7 @@ impl Certificates {
                 let verb = if left.is_zero() { "expired" } else { "expires" };
                 let at = humantime::format_rfc3339_seconds(until);
                 let detail = format!(
-                    "the certificate {verb} at {at}, after which {whom} reject this host; replace \
+                    "the certificate {verb} at {at}, after which {whom} will reject this host; replace \
                         its files"
                 );
                 alerts.insert(format!("certificate of {} for {whom}", self.host), detail);

@@ -476,7 +476,7 @@ impl Config {
             (Some(cert), Some(key)) => Some((cert, key)),
             _ => {
                 return Err(ConfigError::Value(
-                    "http_tls_cert and http_tls_key must be used together; set both, or none".to_owned(),
+                    "http_tls_cert and http_tls_key must be used together; set both or neither".to_owned(),
                 ));
             }
         };

@@ -392,16 +392,16 @@ fn describe_log(report: &LogReport) -> Finding {
         report.records,
         report.segments.len(),
         Bytes(bytes),
-        if report.closed { "closed cleanly" } else { "not closed cleanly; the next start recovers it" }
+        if report.closed { "closed cleanly" } else { "not closed cleanly; the next startup will recover it" }
     ));
     if let Some(cut) = &report.cut {
         finding.notes.push(format!(
-            "the next start will remove {} unacknowledged records from {} at byte {}",
+            "the next startup will remove {} unacknowledged records from {} at byte {}",
             cut.records, cut.file, cut.offset
         ));
     }
     for file in &report.unused {
-        finding.notes.push(format!("the next start will reuse or remove {file}"));
+        finding.notes.push(format!("the next startup will reuse or remove {file}"));
     }
     finding.notes.extend(report.warnings.iter().map(|warning| format!("harmless: {warning}")));
     finding

@@ -65,7 +65,7 @@ pub fn trouble(what: String, dir: &Path, error: &DataDirError) -> CliError {
                 .to_owned(),
         ),
         DataDirError::File(FileError::Io { .. }) | DataDirError::Io { .. } => {
-            (Exit::Failed, "check the permissions and the free space of the directory".to_owned())
+            (Exit::Failed, "check the permissions and free space of the directory".to_owned())
         }
     };
     CliError::new(exit, what).because_of(error).next(next)

@@ -139,7 +139,7 @@ fn into_directory(repository: &RepositoryArgs, choices: Choices<'_>, dir: &Path)
         apps.map_err(|error| trouble("cannot restore", error, "use the release that wrote the backup"))?;
     let apps: Vec<String> = apps.into_iter().flat_map(|it| it.apps.into_keys()).collect();
     let has_users = settings.users.is_some() && !choices.without.contains(&CellPart::Users);
-    let users = if has_users { "the users and tokens of the newest backup" } else { "no users" };
+    let users = if has_users { "the users and tokens from the newest backup" } else { "no users" };
     let (identity, rows) = fill(runtime, &snapshot, choices, dir)?;
     let (cell, host) = (identity.cell.to_string(), identity.host.to_string());
     let mut text = format!(
@@ -157,8 +157,7 @@ fn into_directory(repository: &RepositoryArgs, choices: Choices<'_>, dir: &Path)
         );
     }
     if !settings.targets.is_empty() && !choices.without.contains(&CellPart::Schedule) {
-        text +=
-            "\nthe cell expects scheduled backups, and raises an alert unless a peer runs with --backup-to";
+        text += "\nthe cell expects scheduled backups, and will raise an alert unless a peer runs with --backup-to";
     }
     for group in snapshot.cut().groups.keys() {
         text += &format!(

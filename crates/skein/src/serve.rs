@@ -451,8 +451,8 @@ async fn serve(
     drop(ready_file);
     if !closed {
         output::err(
-            "skein: stopped without closing the log, because the disk is not responding; the next start \
-             recovers the log",
+            "skein: stopped without closing the log, because the disk is not responding; the next startup \
+             will recover the log",
         );
         // Exit immediately, because an orderly shutdown would block on the disk.
         std::process::exit(Exit::Failed.code().into());
@@ -484,7 +484,7 @@ async fn watch_signals(mut stops: Stops, stopper: watch::Sender<bool>) {
     stopper.send_replace(true);
     let exit = stops.next().await;
     output::err(
-        "skein: stopped immediately, without finishing current requests; the next start recovers the log",
+        "skein: stopped immediately, without finishing current requests; the next startup will recover the log",
     );
     std::process::exit(exit.code().into());
 }
@@ -650,12 +650,12 @@ fn cannot_open(dir: &Path, error: &OpenError) -> CliError {
                 recover DRIVE {dir}`"
         )),
         Exit::Damaged => trouble.next(format!(
-            "no request was served; `skein doctor {dir}` lists all damage. Restore a backup or, if other \
+            "no requests were served; `skein doctor {dir}` lists all damage. Restore a backup or, if other \
              peers have the same rows, run `skein forget HOST` and start with an empty directory"
         )),
         Exit::WrongDirectory => trouble.next("use the release that wrote the directory, or a later one"),
         Exit::Config => trouble,
-        _ => trouble.next(format!("check the permissions and the free space of {dir}, then start again")),
+        _ => trouble.next(format!("check the permissions and free space of {dir}, then start again")),
     }
 }
 

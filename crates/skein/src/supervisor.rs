@@ -75,7 +75,7 @@ impl ReadyFile {
         if std::fs::metadata(&path).is_ok_and(|old| !old.is_file()) {
             return Err(failed()
                 .because("the path exists and is not a regular file")
-                .next("choose a file that Skein may overwrite, and delete when it stops"));
+                .next("choose a file that Skein may overwrite and then delete on shutdown"));
         }
         let text = serde_json::json!({
             "pid": std::process::id(),

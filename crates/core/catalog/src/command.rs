@@ -378,7 +378,7 @@ pub enum Refusal {
     },
     /// The host's directory differs from the registered one.
     #[error(
-        "host {host} is registered with store {known}, but its directory holds store {joining}: if the old directory is lost, run `skein forget {host}` against any peer, and start the host again; otherwise start it in the old directory"
+        "host {host} is registered with store {known}, but its directory holds store {joining}: if the old directory is lost, run `skein forget {host}` against any peer, and start the host again; otherwise, start it with the old directory"
     )]
     OtherStore {
         /// The host.

@@ -487,7 +487,7 @@ impl Catalog {
         let failure = applying.failure();
         applying.close().await;
         if !led {
-            let detail = "the catalog's log was not applied in time".to_owned();
+            let detail = "the catalog's log entries were not applied in time".to_owned();
             return Err(failure.map_or(RequestError::DiskFailed { detail }, RequestError::from));
         }
         let saved = forced.apply(inner.machine.saved(), inner.draw_id()).map_err(Failure::from)?;
@@ -513,7 +513,7 @@ impl Catalog {
                 tracing::debug!(%error, "cannot write the catalog's file during shutdown");
             }
             if let Err(error) = self.inner.known.keep().await {
-                tracing::warn!(%error, "cannot save the catalog for the next start");
+                tracing::warn!(%error, "cannot save the catalog for the next startup");
             }
             self.inner.group().close().await;
         })

@@ -27,7 +27,7 @@ const HEAD_BYTES: usize = 8;
 
 /// The length in a frame header exceeds the limit. The connection is unusable afterwards.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("a message has {length} bytes; the limit is {max}")]
+#[error("a message is {length} bytes; the limit is {max}")]
 pub struct TooLong {
     /// The announced length in bytes.
     pub length: usize,

@@ -310,7 +310,7 @@ pub enum TxIdError {
     #[error("a transaction ID must be a hexadecimal number without a prefix, or a UUID")]
     Malformed,
     /// The number has more than [`TX_ID_DIGITS_MAX`] digits.
-    #[error("a transaction ID has at most {TX_ID_DIGITS_MAX} hexadecimal digits")]
+    #[error("a transaction ID can have at most {TX_ID_DIGITS_MAX} hexadecimal digits")]
     TooLong,
 }
 

@@ -267,7 +267,7 @@ impl<M: Machine> Group<M> {
         let (stamp, end) = asked.map_err(|_: NotTaken| not_leader())?;
         let answered = self.until(|| engine.look(|core| core.is_confirmed(stamp) || !core.is_leader(term)));
         if tokio::time::timeout(self.inner.timing.lease, answered).await.is_err() {
-            return Err(GroupError::NoQuorum("a majority did not confirm the leadership in time".into()));
+            return Err(GroupError::NoQuorum("a majority did not confirm leadership in time".into()));
         }
         if !engine.look(|core| core.is_leader(term) && core.is_confirmed(stamp)) {
             return Err(not_leader());

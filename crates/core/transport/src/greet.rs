@@ -85,7 +85,7 @@ impl From<io::Error> for Refused {
             ) => Refused::us(
                 Reason::Certificate,
                 format!(
-                    "the remote peer's certificate is expired or not valid yet, or a clock is wrong: \
+                    "the remote peer's certificate has expired or is not yet valid, or a clock is wrong: \
                      {tls}"
                 ),
             ),

@@ -62,7 +62,7 @@ pub enum TlsError {
         host: HostId,
     },
     /// The certificate is not yet valid, or has expired.
-    #[error("the certificate is expired or not valid yet, or this machine's clock is wrong")]
+    #[error("the certificate has expired or is not yet valid, or this machine's clock is wrong")]
     OutOfDate,
     /// The new certificate does not cover the same hostname as the certificate that it would
     /// replace.

@@ -76,7 +76,7 @@ pub enum FrameError {
     #[error("frame checksum mismatch")]
     Checksum,
     /// The frame kind is not defined in this wire version.
-    #[error("a frame has the unknown type {0}")]
+    #[error("a frame has unknown type {0}")]
     Kind(u8),
     /// The frame has missing or out-of-range fields, or trailing bytes.
     #[error("a frame of type {0} is invalid")]

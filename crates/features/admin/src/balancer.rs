@@ -183,7 +183,9 @@ impl Balancer {
             let cohorts = targets.into_iter().map(|hosts| Cohort::Settled { hosts }).collect();
             let put =
                 self.cell.on_behalf_of(USER).admin().put_atlas(cohorts, Some(version), step_deadline()).await;
-            put.map_err(|error| format!("the new atlas is not confirmed: {error}; see `skein atlas show`"))?;
+            put.map_err(|error| {
+                format!("the new atlas has not been confirmed: {error}; see `skein atlas show`")
+            })?;
         }
         Ok(summary)
     }

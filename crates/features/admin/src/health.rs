@@ -22,7 +22,10 @@ pub(crate) fn live() -> Response<Body> {
 
 pub(crate) fn ready(view: &View<'_>) -> HttpResult {
     if view.is_stopping() {
-        return Err(Problem::new(Kind::NotReady, "The server is shutting down and accepts no new requests."));
+        return Err(Problem::new(
+            Kind::NotReady,
+            "The server is shutting down and is not accepting new requests.",
+        ));
     }
     let alerts = view.cell()?.alerts().list();
     let is_ready = matches!(view.readiness(), Readiness::Ready);

@@ -199,7 +199,7 @@ async fn run_relayed(state: &Weak<State>, body: &[u8]) -> HttpResult<Value> {
 async fn ask_server(view: &View<'_>, host: HostId, body: Bytes, deadline: Instant) -> HttpResult<Bytes> {
     let cell = view.cell()?;
     let response = tokio::time::timeout_at(deadline, cell.ask(Service::Relay, host, body, deadline)).await;
-    let unknown = "If a change was requested, the change may have been applied.";
+    let unknown = "If a change was requested, it may have been applied.";
     let detail = match response {
         Ok(Ok(response)) => return Ok(response),
         Ok(Err(error @ CallError::NotSent { .. })) => format!("{error}. Nothing changed."),

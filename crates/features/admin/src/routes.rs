@@ -132,7 +132,7 @@ pub(crate) fn routes() -> Vec<Route> {
         Route::new(ADMIN, READ, &["/admin/schema", "/admin/treode/schema"], SEE_TABLES, |r| {
             Box::pin(async move { schema::get(r.view, r.headers) })
         })
-        .summary("Get the schema as it was submitted.")
+        .summary("Get the schema as submitted.")
         .parameters(&[IF_NONE_MATCH])
         .responses(VERSIONED_TEXT)
         .returns(PLAIN, "Text")
@@ -204,13 +204,13 @@ pub(crate) fn routes() -> Vec<Route> {
                 async move { tables::reclaim_progress(r.view, in_path(r.view, r.name, true).await?).await },
             )
         })
-        .summary("Get the disk space used by a table's deleted data, and the progress of reclaiming it.")
+        .summary("Get the disk space used by a table's deleted data, and the progress made in reclaiming that space.")
         .parameters(&[TABLE])
         .returns(JSON, "Reclaim"),
         Route::new(ADMIN, &[Post], &["/admin/tables/{table}/reclaim"], SCHEMA, |r| {
             Box::pin(async move { tables::reclaim(r.view, in_path(r.view, r.name, true).await?).await })
         })
-        .summary("Reclaim the disk space used by a table's deleted data now.")
+        .summary("Immediately reclaim the disk space used by a table's deleted data.")
         .parameters(&[TABLE])
         .responses(&[
             (200, "The operation completed on all reachable peers."),

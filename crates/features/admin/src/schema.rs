@@ -138,7 +138,7 @@ pub(crate) async fn changing_schema<T, E>(
         values.settle_indexes(Instant::now() + BUILT_WITHIN).await.map_err(|error| {
             let detail = format!(
                 "The schema has changed, but its indexes are not in effect yet: {error}. The cell \
-                 keeps retrying; `skein table list` shows the state of each index."
+                 will keep retrying; `skein table list` shows the state of each index."
             );
             Problem::new(Kind::IndexBuilding, detail)
         })?;

@@ -199,7 +199,7 @@ async fn find_dropped(view: &View<'_>, segment: &str) -> HttpResult<DroppedTable
     if 1 < found.len() {
         let ids = found.iter().map(|table| table.id.to_string()).collect::<Vec<_>>().join(", ");
         return Err(Problem::bad_request(format!(
-            "Several dropped tables were called {name}: {ids} (most recent last). Specify one by its ID."
+            "Several dropped tables were named {name}: {ids} (most recent last). Specify one by its ID."
         )));
     }
     found.pop().ok_or_else(|| {

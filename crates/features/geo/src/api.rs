@@ -143,7 +143,7 @@ fn routes() -> Vec<Route> {
                 json_response(&for_user(r.view)?.allow_deletions(r.name, r.view.deadline()).await?)
             })
         })
-        .summary("Allow full syncs that are awaiting confirmation to delete rows.")
+        .summary("Let full syncs that are awaiting confirmation proceed with deleting rows.")
         .parameters(&[GROUP]),
         Route::new(ADMIN, READ, &["/admin/groups/{group}/conflicts"], ACCESS, |r| {
             Box::pin(checks::list(r.view, true, r.name, r.query))

@@ -162,7 +162,7 @@ pub enum ProgressError {
         detail: String,
     },
     /// The progress could not be saved in the catalog.
-    #[error("cannot save the progress in the catalog: {why}")]
+    #[error("cannot save progress to the catalog: {why}")]
     Catalog {
         /// The cause.
         why: String,

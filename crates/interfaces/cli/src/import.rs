@@ -527,7 +527,7 @@ impl Import {
         let trouble =
             CliError::new(exit, format!("the import of {} stopped", self.file.display())).because_of(&error);
         if let LaneError::PutBack { .. } = error {
-            return trouble.next("run the same command again; it starts over from the first line");
+            return trouble.next("run the same command again; it will start over from the first line");
         }
         if let LaneError::Deleted { .. } = error {
             return trouble.next(notes.choice());
@@ -545,7 +545,7 @@ impl Import {
                  first line",
             ),
             _ if noted => trouble
-                .next("run the same command again to continue where it stopped; no row is written twice"),
+                .next("run the same command again to resume where it left off; no row will be written twice"),
             _ => trouble.next("run the same command again; some rows may be sent twice, which is harmless"),
         }
     }

@@ -57,7 +57,7 @@ pub async fn drain(args: DrainArgs) -> Result<Exit, CliError> {
         if held.only_here() {
             return Err(CliError::new(
                 Exit::Failed,
-                "the peer cannot transfer leadership of all its Raft groups",
+                "the peer cannot transfer leadership of some of its Raft groups",
             )
             .because(held.describe())
             .next(

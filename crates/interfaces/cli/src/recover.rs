@@ -92,7 +92,7 @@ fn render(plan: &RecoveryPlan) -> String {
     if !plan.excluded.is_empty() {
         text += &format!(
             "\n\nIf you continue, the directories of {} can never rejoin the cell.\nIf any of them \
-             still exists, start its peer instead. Otherwise make sure that these hosts are stopped.",
+             still exists, start its peer instead. Otherwise, make sure that these hosts are stopped.",
             listed(&plan.excluded)
         );
     }

@@ -289,7 +289,7 @@ async fn reclaim(args: &AdminArgs, table: &str, json: bool) -> Result<Exit, CliE
         tokio::select! {
             biased;
             exit = stops.next() => {
-                output::err("the peers continue to free disk space");
+                output::err("the peers will continue to free disk space");
                 return Ok(exit);
             }
             () = tokio::time::sleep(LOOK_EVERY) => {}

@@ -52,7 +52,7 @@ struct Problem {
 impl HttpResponse {
     /// A placeholder for a response whose body is a large value and was not read.
     pub(crate) fn too_large(size: u64) -> HttpResponse {
-        let detail = format!("The value has {size} bytes, so it has to be read with `download`.");
+        let detail = format!("The value is {size} bytes, so it must be read with `download`.");
         let problem = serde_json::json!({ "type": "urn:skein:problem:too-large", "detail": detail });
         HttpResponse { status: 413, headers: HeaderMap::new(), body: problem.to_string().into() }
     }

@@ -48,7 +48,7 @@ impl Table {
     /// The table's URL path, `/table/NAME`.
     pub(crate) fn path(&self) -> Result<String, Error> {
         if self.name.is_empty() || 256 < self.name.len() {
-            let why = format!("a table name must have 1 to 256 bytes; this one has {}", self.name.len());
+            let why = format!("a table name must be 1 to 256 bytes long; this one is {}", self.name.len());
             return Err(Error::Invalid { what: "table", why });
         }
         Ok(format!("/table/{}", percent_encode(self.name.as_bytes(), ENCODED)))

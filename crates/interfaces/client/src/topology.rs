@@ -43,7 +43,7 @@ pub struct Cohort {
 /// Why a response or a topology file is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum TopologyError {
-    #[error("it is not a valid topology in JSON: {0}")]
+    #[error("it is not a valid JSON topology: {0}")]
     Json(String),
     #[error("the number of cohorts is {0}, which is not a power of two")]
     Cohorts(usize),

@@ -161,7 +161,7 @@ impl Client {
             match run.commit().await {
                 Ok(()) => return Ok(value),
                 Err(Overtaken::Reading) => {
-                    tracing::debug!(number, "rows changed while a transaction read them");
+                    tracing::debug!(number, "rows changed while a transaction was reading them");
                     tries = tries.max(number + 1);
                     settled = true;
                 }

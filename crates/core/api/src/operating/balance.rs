@@ -24,7 +24,7 @@ impl FromStr for MoveLimit {
         let percent = percent.filter(|percent| 0.0 < *percent && *percent <= 100.0);
         percent
             .map(MoveLimit)
-            .ok_or_else(|| "the limit must be a percentage above 0% and up to 100%, such as 5%".into())
+            .ok_or_else(|| "the limit must be a percentage above 0% and at most 100%, such as 5%".into())
     }
 }
 
@@ -105,7 +105,7 @@ fn replicas_if_calm(status: &CellStatus) -> Result<usize, PlanError> {
             return Err(PlanError::new(because, "see `skein status`"));
         }
         if cohort.target.len() != replicas {
-            let next = "give all cohorts the same number with `skein atlas apply --spread all --replicas N`";
+            let next = "give all cohorts the same number of replicas with `skein atlas apply --spread all --replicas N`";
             return Err(PlanError::new("the cohorts have different numbers of replicas", next));
         }
     }

@@ -119,7 +119,7 @@ fn line(
             let _ = write!(text, "; about {} and {rows} rows to each of {}", size(bytes), list(&added));
         } else {
             sum.unknown = true;
-            let _ = write!(text, "; an unknown amount to each of {}", list(&added));
+            let _ = write!(text, "; an unknown amount of data to each of {}", list(&added));
         }
     }
     if now.leader.is_some_and(|leader| !target.contains(&leader)) {
@@ -191,7 +191,7 @@ fn obstacles(status: &CellStatus, targets: &[BTreeSet<HostId>]) -> String {
             Some(peer) if peer.health != Health::Healthy => {
                 writeln!(
                     text,
-                    "{wanted} is {}: its new replicas have to wait until it is healthy",
+                    "{wanted} is {}: its new replicas must wait until it is healthy",
                     peer.health.name()
                 )
             }

@@ -305,7 +305,7 @@ impl Inner {
             // A leftover intent record is harmless: after a restart, the peer resumes the bootstrap
             // and finds it already complete.
             tracing::warn!(%error, "cannot delete the record of the completed bootstrap; it will be \
-                 deleted at the next start");
+                 deleted at the next startup");
         }
         // Create the file now, because a directory that has rows but no catalog is considered
         // damaged.

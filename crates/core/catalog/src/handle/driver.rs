@@ -139,7 +139,7 @@ async fn gather_members(inner: Arc<Inner>) {
                         tracing::warn!(%error, "cannot change the members of the catalog; retrying")
                     }
                     Err(_) => {
-                        tracing::warn!("changing the members of the catalog timed out; retrying")
+                        tracing::warn!("the catalog's membership change timed out; retrying")
                     }
                 }
                 reported = Some(current);

@@ -166,7 +166,7 @@ impl CatalogLink for PeerClient {
         let transport = self.transport.get()?;
         let unwanted = transport.unwanted();
         let why = unwanted.or_else(|| transport.duplicate_host().map(|duplicate| duplicate.why));
-        why.map(|why| format!("another peer rejects connections from this peer, because {why}"))
+        why.map(|why| format!("another peer is rejecting connections from this peer, because {why}"))
     }
 
     fn hailed(&self) -> BTreeSet<HostId> {

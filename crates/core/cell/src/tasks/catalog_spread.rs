@@ -101,7 +101,7 @@ impl PeerState {
         let shared = state.known_groups().map(|known| known.hosts).filter(|hosts| hosts.contains(&me));
         let near = shared.flatten().chain(state.catalog_hosts()).filter(|host| *host != me).collect();
         if tokio::time::timeout(KEEP_WITHIN, self.gossip.keep_addrs(near)).await.is_err() {
-            tracing::warn!("saving the addresses of the other peers timed out");
+            tracing::warn!("timed out while saving the addresses of the other peers");
         }
     }
 }

@@ -170,7 +170,7 @@ fn faults(look: &HealthInputs) -> Faults {
         if !led {
             let lost = match *group {
                 RaftGroupId::CATALOG => "the atlas and the schema cannot be changed",
-                _ => "its rows can neither be read nor written",
+                _ => "its rows cannot be read or written",
             };
             let next = match down.is_empty() {
                 true => "next: see the other alerts for replicas that have stopped".to_owned(),

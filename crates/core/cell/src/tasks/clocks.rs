@@ -38,7 +38,7 @@ impl Job for CompareClocks {
             wrong.insert(peer.me().host.to_string(), describe(offset, clocks));
         }
         for (host, _) in peer.gossip.look().peers.iter().filter(|(_, it)| it.clock_off) {
-            let what = "the peer's clock differs from the others by more than a second, so the peer will \
+            let what = "the peer's clock differs from the other peers' clocks by more than a second, so the peer will \
                  not lead any cohort; next: correct the clock";
             wrong.insert(host.to_string(), what.to_owned());
         }

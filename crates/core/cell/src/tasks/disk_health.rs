@@ -198,7 +198,7 @@ impl PeerState {
         let me = self.me().host;
         match why {
             Some(why) => {
-                let next = "leadership is transferred to other peers where possible; next: check the \
+                let next = "leadership is being transferred to other peers where possible; next: check the \
                      drive and any other processes that use it";
                 self.alerts.raise(AlertKind::DiskSlow, me, format!("{why}; {next}"));
             }

@@ -105,7 +105,7 @@ impl PeerState {
     pub(crate) async fn report_cohort(&self, report: Report) {
         let group = report.group;
         if let Err(error) = self.catalog.report(report, Instant::now() + WITHIN).await {
-            tracing::debug!(%group, %error, "cannot report a cohort to the catalog; retrying");
+            tracing::debug!(%group, %error, "cannot report the cohort's status to the catalog; retrying");
         }
     }
 }

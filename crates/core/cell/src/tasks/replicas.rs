@@ -304,7 +304,7 @@ impl PeerState {
             }
             match self.remove_replica(group).await {
                 Ok(()) => {
-                    tracing::info!(%group, "removed the replica, because other peers hold its rows now");
+                    tracing::info!(%group, "removed the replica, because other peers now hold its rows");
                     removing.remove(&group);
                 }
                 Err(error) => tracing::warn!(%group, error, "cannot remove a replica; retrying"),

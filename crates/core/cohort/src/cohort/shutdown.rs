@@ -21,7 +21,7 @@ impl Cohort {
         self.finish_requests(grace).await;
         if let Err(error) = self.checkpoint().await {
             tracing::warn!(%error, "shutting down without a checkpoint; the log will be replayed at the \
-                 next start");
+                 next startup");
         }
         self.inner.group.close().await;
     }

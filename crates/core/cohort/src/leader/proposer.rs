@@ -276,7 +276,7 @@ impl Proposer {
             && at <= Instant::now()
         {
             self.state.give_up = None;
-            self.shared.give_up(last, "this replica lost its leadership before the transaction was written");
+            self.shared.give_up(last, "this replica lost leadership before the transaction was written");
         }
     }
 

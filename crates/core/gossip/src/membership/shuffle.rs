@@ -139,7 +139,7 @@ impl Membership {
         match usize::from(self.shuffle.asked) {
             0 => return Err(Refused::Stale),
             asked if known.len() > asked => {
-                return Err(Refused::Implausible("the response has more contacts than requested"));
+                return Err(Refused::Implausible("the response has more contacts than were requested"));
             }
             _ => self.shuffle.asked = 0,
         }

@@ -24,7 +24,7 @@ const QUOTE_CHARS_MAX: usize = 40;
 #[non_exhaustive]
 pub enum AtlasError {
     /// The text is longer than [`ATLAS_BYTES_MAX`].
-    #[error("The atlas has {bytes} bytes, but at most {ATLAS_BYTES_MAX} are allowed.")]
+    #[error("The atlas is {bytes} bytes, but at most {ATLAS_BYTES_MAX} are allowed.")]
     TooLong {
         /// The input length.
         bytes: usize,

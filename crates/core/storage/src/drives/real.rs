@@ -295,7 +295,7 @@ impl RealDrives {
             {
                 let cause = std::error::Error::source(&error).map(ToString::to_string);
                 tracing::warn!(%error, cause, "cannot delete an old store; it will be deleted at the \
-                     next start");
+                     next startup");
             }
         });
         let engine = self.pool.open_deletable(&dir.join(generation.to_string()), delete)?;
@@ -329,7 +329,7 @@ impl Stores {
         if let Err(error) = delete(dir, generation) {
             let cause = std::error::Error::source(&error).map(ToString::to_string);
             tracing::warn!(%error, cause, "cannot delete an old store; it will be deleted at the next \
-                 start");
+                 startup");
         }
     }
 }

@@ -372,7 +372,7 @@ fn read_position(meta: &Tree, dir: &Path) -> Result<u64, EngineError> {
             Ok(bytes) => Ok(u64::from_le_bytes(bytes)),
             Err(_) => Err(EngineError::Damaged {
                 what: shown(&path),
-                detail: format!("the position has {} bytes instead of 8", value.len()),
+                detail: format!("the position is {} bytes instead of 8", value.len()),
             }),
         },
     }

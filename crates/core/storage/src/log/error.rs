@@ -68,7 +68,7 @@ pub enum LogError {
         waited: Duration,
     },
     /// One record would not fit in a segment. Nothing was written.
-    #[error("a log record has {bytes} bytes; the limit is {max}")]
+    #[error("a log record is {bytes} bytes; the limit is {max}")]
     TooLarge {
         /// The requested size, in bytes.
         bytes: u64,

@@ -146,7 +146,7 @@ pub(super) fn note_close(shared: &Shared) {
             // Only warn: without the clean-shutdown flag, the log is merely scanned the next time
             // it is opened.
             tracing::warn!(%error, "cannot record that the log was closed cleanly; the log will be \
-                 checked at the next start");
+                 checked at the next startup");
         }
     }
 }

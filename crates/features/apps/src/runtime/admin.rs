@@ -171,7 +171,7 @@ impl Apps {
             };
             warnings.push(format!(
                 "the removed handler {name} {events}; workflows in progress will finish, scheduled \
-                 events are dropped, and other events become dead letters unless the handler is deployed \
+                 events will be dropped, and other events will become dead letters unless the handler is deployed \
                  again"
             ));
         }

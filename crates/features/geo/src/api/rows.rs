@@ -115,7 +115,7 @@ impl Geo {
         let why = match arrival {
             Arrival::Here => return Ok(()),
             Arrival::Behind => {
-                "has not arrived in time. Try again, or read without the After header to see an older \
+                "did not arrive in time. Try again, or read without the After header to see an older \
                  state"
             }
             Arrival::Divergent => {

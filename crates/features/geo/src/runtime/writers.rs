@@ -192,7 +192,7 @@ impl Geo {
             self.group_when(name, |it| it.ranges.iter().filter(is_concerned).all(is_over), deadline).await?;
         let group = group.ok_or_else(|| {
             GeoError::Unfinished(format!(
-                "the change has started, but {writer} has not yet confirmed that it accepts writes; see \
+                "the change has started, but {writer} has not yet confirmed that it is accepting writes; see \
                  `skein group status {name}`"
             ))
         })?;

@@ -44,7 +44,7 @@ fn parse(header: &str, size: u64) -> Option<Range<u64>> {
 pub(super) fn beyond(size: u64) -> Box<Problem> {
     let problem = Problem::new(
         Kind::BadRange,
-        format!("The range is beyond the end of the value, which has {size} bytes. Nothing changed."),
+        format!("The range is beyond the end of the value, which is {size} bytes long. Nothing changed."),
     );
     match HeaderValue::try_from(format!("bytes */{size}")) {
         Ok(value) => problem.header(CONTENT_RANGE, value),

@@ -198,7 +198,7 @@ pub async fn load(
             CliError::new(Exit::Failed, format!("cannot record that {} was imported", load.file.display()))
                 .because_of(&error)
                 .next(
-                    "all rows were written; on its next start, the server verifies them instead of \
+                    "all rows were written; at its next startup, the server will verify them instead of \
                     writing them again",
                 )
         })?;

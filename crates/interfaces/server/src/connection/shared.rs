@@ -257,7 +257,7 @@ fn overloaded() -> Response<Body> {
 
 fn endless() -> Response<Body> {
     Problem::bad_request(
-        "Watches, scans without a limit and large values need a dedicated connection, but this connection \
+        "Watches, large values and scans without a limit need a dedicated connection, but this connection \
          is shared by many requests.",
     )
     .header(http::HeaderName::from_static(frames::OWN_CONNECTION), http::HeaderValue::from_static("?1"))

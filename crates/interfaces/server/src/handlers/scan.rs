@@ -293,7 +293,7 @@ async fn page(mut scan: Rows, mut writer: Writer, limit: i32, link: NextLink<'_>
     let limit = usize::try_from(limit).unwrap_or(0);
     let no_memory = || {
         Problem::overloaded(
-            "There is not enough request memory for this page. Retry later, or with a smaller limit.",
+            "There is not enough request memory for this page. Retry later, or use a smaller limit.",
             Duration::from_secs(1),
         )
     };

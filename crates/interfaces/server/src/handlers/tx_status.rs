@@ -19,7 +19,7 @@ pub(crate) async fn tx_status(
     headers: &RequestHeaders<'_>,
 ) -> HttpResult {
     let id = headers.transaction_id()?.ok_or_else(|| {
-        Problem::bad_request("The header Transaction-ID is missing. Send the ID of the transaction.")
+        Problem::bad_request("The Transaction-ID header is missing. Send the ID of the transaction.")
     })?;
     let said = HeaderValue::try_from(id.to_string()).ok();
     let status = match flag("look", parameter(query, "look"))? {
@@ -39,7 +39,7 @@ pub(crate) async fn tx_status(
         None => Err(Problem::new(
             Kind::TransactionUndecided,
             "No outcome has been recorded: the transaction may be in progress, may still arrive, or may \
-             never have been sent. To get a final outcome, send this request without ?look, which aborts \
+             never have been sent. To get a final outcome, send this request without ?look; doing so aborts \
              an undecided transaction.",
         )),
         Some(TxStatus::Committed(time)) => {

@@ -232,7 +232,7 @@ impl Decoder {
             None if name.eq_ignore_ascii_case("identity") => return Ok(None),
             None => {
                 let detail = format!(
-                    "Content-Encoding: {} is not supported. Send the body uncompressed or with zstd or \
+                    "Content-Encoding: {} is not supported. Send the body uncompressed or compressed with zstd or \
                      gzip, or declare its format in Content-Type. Nothing changed.",
                     clip(&name)
                 );

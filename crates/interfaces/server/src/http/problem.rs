@@ -114,7 +114,7 @@ kinds! {
     CellUnreachable = SERVICE_UNAVAILABLE, "cell-unreachable", "Another cell did not respond";
     OutcomeUnknown = GATEWAY_TIMEOUT, "outcome-unknown", "The outcome is not known yet";
     TimedOut = GATEWAY_TIMEOUT, "timed-out", "No quorum responded in time";
-    Behind = GATEWAY_TIMEOUT, "behind", "The cell has not caught up in time";
+    Behind = GATEWAY_TIMEOUT, "behind", "The cell did not catch up in time";
     DiskFull = INSUFFICIENT_STORAGE, "disk-full", "The disk is full";
     CatalogFull = INSUFFICIENT_STORAGE, "catalog-full", "The catalog is full";
 }

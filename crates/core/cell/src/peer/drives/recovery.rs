@@ -151,7 +151,7 @@ impl DirectoryRecovery {
             let copies = found.values().flatten().filter_map(|it| it.copy.as_ref());
             let newest = copies.max_by_key(|(copy, _)| (copy.table.generation, copy.catalog_at));
             let none =
-                || format!("{} has no readable file {RECOVERY_FILE}; specify another drive", path.display());
+                || format!("{} has no readable {RECOVERY_FILE} file; specify another drive", path.display());
             let newest = newest.ok_or_else(none)?;
             // Try all paths, because a working drive may now be mounted at a failed drive's path.
             let mut paths = newest.0.table.additional().into_iter().map(|(_, path)| path);

@@ -132,7 +132,7 @@ fn parse_trailer(trailer: &[u8], trailer_at: u64) -> Result<(u64, u128), &'stati
         return Err(NOT_ONE);
     };
     if at.checked_add(bytes) != Some(trailer_at) || CONTENTS_BYTES_MAX < bytes {
-        return Err("its trailer refers to a position outside of the file");
+        return Err("its trailer refers to a position outside the file");
     }
     Ok((at, sum))
 }

@@ -68,9 +68,10 @@ fn words(phase: RequestPhase) -> (&'static str, &'static str) {
             "The request took a long time to arrive or to be parsed. Check its size, the client and its \
              network.",
         ),
-        RequestPhase::Catalog => {
-            ("catalog", "The request named a table that this peer did not know, and waited for the catalog.")
-        }
+        RequestPhase::Catalog => (
+            "catalog",
+            "The request named a table that this peer did not recognise, and waited for the catalog.",
+        ),
         RequestPhase::Replica => (
             "replica",
             "The request waited for this peer's replica, either in a queue or while the replica waited for \
@@ -89,8 +90,8 @@ fn words(phase: RequestPhase) -> (&'static str, &'static str) {
         RequestPhase::Moving => ("moving", "The rows were being moved to another cohort."),
         RequestPhase::Transaction => (
             "transaction",
-            "The batch waited for several cohorts to prepare it. One of them was slow, or other batches locked its \
-             rows.",
+            "The batch waited for several cohorts to prepare it. One of them was slow, or other batches had locked \
+             its rows.",
         ),
     }
 }

@@ -1,6 +1,6 @@
-//! The in-process fjall benchmark target. It measures an LSM store on the same operations and
-//! syncs, without network, protocol or consensus. This is an upper bound for Skein, which stores
-//! its rows in fjall's underlying engine.
+//! The in-process fjall benchmark target. It runs the same operations and syncs directly on an LSM
+//! store, with no network, protocol or consensus overhead. The results are an upper bound on
+//! Skein's performance, because Skein stores its rows in fjall's underlying engine.
 
 use fjall::{Database, Keyspace, KeyspaceCreateOptions, PersistMode};
 use skein_bench::request::Key;

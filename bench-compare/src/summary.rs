@@ -8,7 +8,7 @@ use std::fmt::Write as _;
 use std::io;
 use std::path::{Path, PathBuf};
 
-/// An error summarising the rounds. Nothing was written.
+/// An error that occurred while summarising the rounds. No output was written.
 #[derive(Debug, thiserror::Error)]
 pub enum SummaryError {
     /// A round's file could not be read.

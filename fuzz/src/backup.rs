@@ -1,5 +1,5 @@
-//! Fuzzes the data that a restore reads from its target, and that a server receives from `skein
-//! backup`.
+//! Fuzzes the data that a restore reads from the backup target, and the data that a server receives
+//! from `skein backup`.
 
 use skein_backup::source::{self, Replacement, Request};
 use skein_backup::{BackupId, Manifest, block};

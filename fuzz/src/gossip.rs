@@ -90,8 +90,8 @@ impl World {
         let mut neighbours = BTreeSet::new();
         for (_, neighbour) in node.links().iter() {
             assert_ne!(neighbour.peer.id, peer(to).id, "nobody is its own neighbour");
-            // A forged message can supply a false address for a neighbour, which is then listed
-            // twice until the false address fails to respond.
+            // A forged message can supply a false address for a neighbour. That neighbour is then
+            // listed twice until the false address is found to be unresponsive.
             let Peer { id, addr } = neighbour.peer;
             let fresh = neighbours.insert(if self.honest { (Some(id), None) } else { (None, Some(addr)) });
             assert!(fresh, "{} is a neighbour of {} twice", neighbour.peer, peer(to));

@@ -2,8 +2,8 @@
 //! panics if the result violates an invariant. A clean rejection is acceptable. The targets for
 //! HTTP requests also panic if they use too much memory or CPU time.
 //!
-//! Each is a libFuzzer target under `fuzz_targets/`; the test `smoke` runs all of them over the
-//! seeds and some mutations of them, without a fuzzer.
+//! Each function has a libFuzzer target under `fuzz_targets/`. The `smoke` test runs every target,
+//! without a fuzzer, on its seeds and on some mutations of those seeds.
 #![forbid(unsafe_code)]
 
 mod backup;

@@ -17,9 +17,9 @@ fn options() -> LogOptions {
     }
 }
 
-/// Fuzzes log recovery. Inspecting the log must change nothing, and must agree with opening it on
-/// whether the log is valid. A log that opens must contain all entries that it reports, and must
-/// accept a new entry that survives a crash.
+/// Fuzzes log recovery. Inspecting the log must not modify it, and inspection and opening must
+/// agree on whether the log is valid. A log that opens must contain all the entries that it
+/// reports. It must also accept a new entry, and that entry must survive a crash.
 pub fn log(data: &[u8]) {
     let Ok(disk) = build(data) else { return };
     let before = contents(&disk);

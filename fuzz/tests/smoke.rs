@@ -6,7 +6,8 @@ use skein_fuzz::{TARGETS, Target};
 use std::fs;
 use std::path::Path;
 
-/// The number of mutations per seed. They depend only on the seed's position in its directory.
+/// The number of mutations per seed. The choice of mutations depends only on the seed's position in
+/// its directory.
 const MUTATIONS: u64 = 60;
 
 /// A SplitMix64 pseudorandom number generator.

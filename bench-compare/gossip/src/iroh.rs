@@ -193,8 +193,8 @@ impl<N: Name> Protocol for Iroh<N> {
         self.next
     }
 
-    /// The encoded size plus two bytes of framing, as counted for Skein. iroh's own framing takes
-    /// four bytes.
+    /// The encoded size plus two bytes of framing, the same overhead that is counted for Skein.
+    /// iroh's own framing takes four bytes.
     fn size(wire: &Self::Message) -> usize {
         wire.encoded.length - TOPIC.len() + 2
     }

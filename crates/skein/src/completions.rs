@@ -15,8 +15,8 @@ use std::time::Duration;
 
 /// The environment variable that the script sets to request completions.
 const VARIABLE: &str = "SKEIN_COMPLETE";
-/// If the cell takes longer to respond, no completions are offered, so that the shell does not
-/// hang.
+/// If the cell takes longer than this to respond, no completions are offered, so that the shell
+/// does not hang.
 const RESPONSE_WITHIN: Duration = Duration::from_secs(2);
 
 /// A Bash wrapper that is needed because Bash splits words at `:` and `=`, so a URL would otherwise
@@ -35,8 +35,8 @@ const BASH_END: &str = r#"_skein() {
     _clap_complete_skein "$@"
 }
 complete -o nospace -o bashdefault -F _skein skein"#;
-/// When the script is installed by a package, zsh loads it at the first Tab and expects it to
-/// perform that completion.
+/// When the script is installed by a package, zsh loads it on the first Tab press and expects it to
+/// handle that press too.
 const ZSH_END: &str = r#"[[ $funcstack[1] != _skein ]] || _clap_dynamic_completer_skein "$@""#;
 
 /// If a shell asks for completions, prints them and exits.
@@ -126,7 +126,7 @@ fn value_after(words: &[String], flag: &str) -> Option<String> {
     Some(rest.strip_prefix([' ', '='])?.split(' ').next()?.to_owned())
 }
 
-/// Sends a GET request, and returns the response body if it succeeds.
+/// Sends a GET request and, on success, returns the response body.
 fn ask(target: Option<Target>, path: &str) -> Option<bytes::Bytes> {
     let mut connection = Connection::new(target?);
     let runtime = crate::small_runtime().ok()?;

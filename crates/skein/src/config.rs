@@ -25,7 +25,7 @@ const PEER_ADDR: &str = ":6278";
 /// The advice for a missing or unsuitable secret.
 const MAKE_SECRET: &str =
     "create a secret file with `head -c 32 /dev/urandom | base64 >secret`, and copy it to all peers";
-/// The maximum `request_timeout`. A larger value most likely has the wrong unit.
+/// The maximum `request_timeout`. A larger value was most likely given in the wrong unit.
 const REQUEST_TIMEOUT_MAX: Duration = Duration::from_secs(600);
 /// The supported range of log segment sizes.
 const LOG_SEGMENT_BYTES: RangeInclusive<u64> = (64 << 10)..=(2 << 30);

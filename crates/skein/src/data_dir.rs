@@ -149,8 +149,8 @@ impl Lock {
         if lock.dir.path().join(IDENTITY_FILE).exists() {
             lock.take_identity()?;
         }
-        // The note only improves another process's error message, so a full disk must not cause a
-        // failure. Write it in place, because a replacement file would not be locked.
+        // The note is used only to improve another process's error message, so a full disk must not
+        // cause a failure. Write the note in place, because a replacement file would not be locked.
         let path = lock.dir.path().join(LOCK_FILE);
         let _ = fs::write(&path, HolderNote::of_this_process().to_string());
         lock.note = fs::read_to_string(&path).unwrap_or_default();
@@ -244,7 +244,7 @@ impl Initialised {
     }
 }
 
-/// Creates the directory and its parents if missing. Only the owner can read it.
+/// Creates the directory and any missing parents. The directory is readable only by its owner.
 pub fn create_directory(dir: &Path) -> Result<(), DataDirError> {
     if dir.is_dir() {
         return Ok(());

@@ -2,8 +2,8 @@
 //! what to do.
 //!
 //! The check does not stop at the first problem, so a single run reports all damage. It performs no
-//! repairs. Its only side effect is shared with normal startup: opening the store removes files
-//! left by a crash that no table list references.
+//! repairs. Its only side effect also occurs during a normal startup: opening the store removes
+//! files that were left by a crash and are not referenced by any table list.
 
 use crate::args::DoctorArgs;
 use crate::data_dir::{self, DataDirError, Lock};
@@ -304,12 +304,12 @@ struct DoctorSpan {
     purged: Option<u64>,
     /// Index of the last entry that was ever appended.
     last: Option<u64>,
-    /// The leader that appended the entry that the store depends on, in the log's encoding.
+    /// The leader, in the log's encoding, that appended the entry on which the store depends.
     leader: Option<[u8; 16]>,
 }
 
-/// Checks the log. Returns the findings and, if the log could be read, the span of entries of each
-/// group that ever wrote to it.
+/// Checks the log. Returns the findings and, if the log could be read, the range of entries for
+/// each group that has ever written to it.
 ///
 /// `store` is the directory ID. `rest_on` maps each group to the log entry that its store depends
 /// on.

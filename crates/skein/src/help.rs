@@ -1,18 +1,19 @@
 //! The layout of the help: headings, line width, and what `-h` omits in order to fit on one screen.
 //!
-//! clap cannot group subcommands under headings, so this module renders the top-level list. No
-//! command is hidden for that purpose, and man pages and completions therefore list them all.
+//! clap cannot group subcommands under headings, so this module renders the top-level list. It does
+//! so without marking any command as hidden, so man pages and completions still list them all.
 
 use crate::args::Cli;
 use crate::features::COMMAND_HEADINGS;
 use clap::{Arg, Command, CommandFactory as _};
 use skein_cli::error::EXIT_CODES;
 
-/// The maximum line width, in columns. Help is wrapped earlier on a narrower terminal.
+/// The maximum line width, in columns. On a narrower terminal, help is wrapped to the terminal's
+/// width.
 const COLUMNS_MAX: usize = 100;
 
-/// The flag headings of the commands that have many flags. The columns are the command, the
-/// heading, the common flags, and the advanced flags, which only `--help` shows.
+/// The headings used to group flags, for commands that have many flags. Each entry gives the
+/// command, the heading, the common flags, and the advanced flags, which only `--help` shows.
 const FLAG_HEADINGS: &[(&str, &str, &str, &str)] = &[
     ("serve", "Setup", "init solo join name", "host cell config import ready-file"),
     (

@@ -19,7 +19,7 @@ pub struct Joined {
     /// The other peers, each as `ID=host:port`.
     pub hail: Vec<String>,
     /// The ID and secret hash of the initial administrator token. Only a cell's initial hosts
-    /// receive it, because it may have been revoked by the time other hosts join.
+    /// receive these, because the token may have been revoked by the time other hosts join.
     pub first_admin: Option<String>,
 }
 

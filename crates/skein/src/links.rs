@@ -1,8 +1,9 @@
 //! HTTP transport for replication links between the cells in a group, with connection pooling and
 //! address failover.
 //!
-//! Each request tries the address that responded last, and then the others. The credentials for a
-//! cell are two files, `CELL.token` and `CELL.pem`, which may change while the server runs.
+//! Each request first tries the address that responded most recently, and then the others. The
+//! credentials for a cell are two files, `CELL.token` and `CELL.pem`, which may change while the
+//! server runs.
 
 use bytes::Bytes;
 use http::{Method, StatusCode};
@@ -24,8 +25,8 @@ use tokio::time::{Instant, timeout};
 const READ_EVERY: Duration = Duration::from_secs(1);
 /// The connect timeout used while there are other addresses to try.
 const CONNECT_WITHIN: Duration = Duration::from_secs(2);
-/// The idle timeout. Older idle connections are not reused, because a firewall may have dropped
-/// them.
+/// The idle timeout. Connections that have been idle for longer are not reused, because a firewall
+/// may have dropped them.
 const IDLE_FOR: Duration = Duration::from_secs(20);
 /// The maximum number of idle connections per cell.
 const IDLE_MAX: usize = 16;
@@ -150,7 +151,7 @@ impl HttpLinks {
 }
 
 impl OtherCell {
-    /// Reads the credentials. Returns the known cell if they have not changed.
+    /// Reads the credentials. If they have not changed, returns `known`.
     fn read(token: &Path, pem: &Path, known: Option<Arc<OtherCell>>) -> Result<Arc<OtherCell>, String> {
         let read = |file: &Path| match fs::read_to_string(file) {
             Ok(text) => Ok(Some(text)),

@@ -15,7 +15,7 @@ pub const BUDGET_BYTES_MIN: u64 = 128 << 20;
 const REQUEST_BYTES_MIN: u64 = 64 << 20;
 /// Fixed overhead: the executable, its threads, and table indexes.
 const STANDING_BYTES: u64 = 32 << 20;
-/// Assumed RAM where the system does not report it.
+/// The amount of RAM to assume if the system does not report it.
 const RAM_BYTES_UNKNOWN: u64 = 2 << 30;
 
 /// The total memory against which a percentage budget is calculated.

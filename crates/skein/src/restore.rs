@@ -63,7 +63,8 @@ pub fn run(args: &RestoreArgs) -> Result<Exit, CliError> {
     Ok(report?.print(args.json))
 }
 
-/// Prints the absolute value of `--at`, because a value such as `1h ago` changes with every run.
+/// Prints `--at` as an absolute timestamp, because a relative time such as `1h ago` resolves
+/// differently on every run.
 fn announce_timestamp(at: Option<TxClock>) {
     if let Some(at) = at {
         output::err(format_args!("using --at {}", moment(at)));
@@ -243,7 +244,7 @@ pub async fn rehearse(repository: RepositoryArgs) -> Result<Report, CliError> {
         })?;
         let dir = scratch.path().join("cell");
         let new_runtime = || crate::runtime(&mut Builder::new_multi_thread());
-        // This runtime owns the connections to the target, so it must outlive them.
+        // This runtime owns the connections to the target, and must therefore outlive them.
         let runtime = new_runtime()?;
         let snapshot = runtime.block_on(snapshot(&repository, None))?;
         let (identity, rows) = fill(new_runtime()?, &snapshot, Choices::default(), &dir)?;
@@ -574,8 +575,8 @@ impl Changes {
             match response.status {
                 StatusCode::OK => break parse(&response, what)?,
                 // Retry transient errors, except on the first request. That request may have
-                // written rows despite failing, so no timestamp before the first write would be
-                // known.
+                // written rows despite failing, in which case no timestamp would be known to
+                // precede the first write.
                 StatusCode::SERVICE_UNAVAILABLE
                 | StatusCode::GATEWAY_TIMEOUT
                 | StatusCode::TOO_MANY_REQUESTS

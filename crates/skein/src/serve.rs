@@ -45,7 +45,8 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::watch;
 
-/// Time limit for requests in flight after the first signal, and again for closing the cell.
+/// The time allowed for in-flight requests to finish after the first signal. The same amount of
+/// time is then allowed for closing the cell.
 const GRACE: Duration = Duration::from_secs(10);
 /// Time limit for transferring leaderships before the server stops accepting requests.
 const HAND_OVER_WITHIN: Duration = Duration::from_secs(3);
@@ -135,7 +136,7 @@ fn start(
         .build()
         .map_err(|e| CliError::new(Exit::Failed, "cannot start the server's threads").because_of(&e))?;
     let outcome = runtime.block_on(serve(args, config, identity, lock, attempt));
-    // The remaining tasks have been asked to stop and had time to do so.
+    // The remaining tasks have been asked to stop and have had time to do so.
     runtime.shutdown_timeout(Duration::from_secs(1));
     outcome
 }
@@ -149,7 +150,7 @@ struct Attempt {
     /// Whether the directory had no identity when it was locked, meaning that no server has used
     /// it.
     is_new: bool,
-    /// Whether the cell is open. From then on other peers may know this directory.
+    /// Whether the cell has been opened. Once it has, other peers may know about this directory.
     opened: AtomicBool,
 }
 
@@ -324,8 +325,8 @@ async fn serve(
     let cell = tokio::select! {
         opened = Cell::open(options) => opened.map_err(|e| cannot_open(&args.dir, &e))?,
         () = stopped(stop.clone()) => {
-            // Recovery can be interrupted at any point, as in a crash. It runs again at the next
-            // startup.
+            // It is safe to interrupt recovery at any point, just as a crash might. Recovery runs
+            // again at the next startup.
             output::out("stopped before the server was ready");
             return Ok(Exit::Done);
         }
@@ -494,8 +495,9 @@ async fn stopped(mut stop: watch::Receiver<bool>) {
     let _ = stop.wait_for(|stop| *stop).await;
 }
 
-/// How long this machine has been suspended since boot, with an error of microseconds: the
-/// difference between the clock that counts suspended time and the one that does not.
+/// The total time that this machine has spent suspended since boot, accurate to within
+/// microseconds. It is the difference between the clock that counts suspended time and the one that
+/// does not.
 fn suspended_for() -> Duration {
     use rustix::time::{ClockId, Timespec, clock_gettime};
     let since = |Timespec { tv_sec, tv_nsec }| {
@@ -510,7 +512,7 @@ fn suspended_for() -> Duration {
 /// Replaces port 0 with a free port, because the cell announces the address before the server binds
 /// it.
 ///
-/// Another process may take the port in between. Then binding fails with an error.
+/// If another process takes the port before the server binds it, binding fails with an error.
 fn settle_port(addr: &mut SocketAddr) -> io::Result<()> {
     if addr.port() == 0 {
         *addr = TcpListener::bind(*addr)?.local_addr()?;

@@ -62,7 +62,7 @@ pub fn die_with(parent: i32) -> Result<(), CliError> {
 pub struct ReadyFile(Option<PathBuf>);
 
 impl ReadyFile {
-    /// Writes the process ID and the addresses to the file, if there is a path.
+    /// Writes the process ID and the addresses to the ready file, if a path was given.
     pub fn write(
         path: Option<PathBuf>,
         http: SocketAddr,

@@ -1,7 +1,7 @@
 //! The global allocator, and a way to make it return free memory to the system.
 //!
-//! The allocator is mimalloc: a request costs about an eighth less CPU time than with the system's
-//! allocator. jemalloc saves a little more, but needs make to build.
+//! The allocator is mimalloc, with which a request uses about an eighth less CPU time than with the
+//! system allocator. jemalloc saves a little more, but building it requires `make`.
 //!
 //! This is a separate crate because the release profile does not optimise the `skein` crate, and
 //! every allocation passes through the crate that declares the allocator.
@@ -9,11 +9,11 @@
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// Returns freed memory to the system at once. Otherwise, the allocator keeps it for a second or
-/// until the next allocation. Takes some milliseconds.
+/// Returns freed memory to the system immediately, which takes a few milliseconds. Without this
+/// call, the allocator keeps the memory for a second or until the next allocation.
 ///
-/// No safe crate provides this. The saving justifies the unsafe code: after importing 5 million
-/// rows with `--memory 256MiB`, the process held 298 MB, of which about 80 MB was free.
+/// No crate provides a safe API for this. The saving justifies the unsafe code: after importing 5
+/// million rows with `--memory 256MiB`, the process held 298 MB, of which about 80 MB was free.
 #[allow(unsafe_code)]
 pub fn give_back() {
     // SAFETY: the function takes no pointers, and any thread may call it at any time.

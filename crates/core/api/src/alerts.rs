@@ -17,11 +17,11 @@ pub enum AlertKind {
     HostMissing,
     /// An address given to `--hail` does not respond.
     HailUnanswered,
-    /// This peer's own address, given to `--advertise-peer-addr`, cannot be looked up.
+    /// This peer's own address, given to `--advertise-peer-addr`, cannot be resolved.
     AddressUnresolved,
     /// A replica on this peer has stopped or failed to open.
     ReplicaFailed,
-    /// The log of this peer has failed and accepts no more entries.
+    /// This peer's log has failed and no longer accepts entries.
     LogFailed,
     /// The drive has no room for more writes.
     DiskFull,
@@ -32,7 +32,7 @@ pub enum AlertKind {
     /// The space used by deleted data cannot be reclaimed, because the drive lacks the temporary
     /// space required.
     NoRoomToReclaim,
-    /// A write to the disk hangs, or takes several times as long as on the other peers.
+    /// A disk write is hanging, or is taking several times as long as writes on the other peers.
     DiskSlow,
     /// A replica on this peer has lost data and is being rebuilt from the other replicas, or is not
     /// receiving its missing rows.

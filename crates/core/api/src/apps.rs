@@ -91,7 +91,7 @@ pub struct AppInfo<Manifest = serde_json::Value> {
     pub versions: Vec<VersionInfo>,
     /// Whether the app is paused: calls are rejected, and events stay queued.
     pub paused: bool,
-    /// Warnings for the app's author, in the response to a deployment or a rollback.
+    /// Warnings for the app's author, returned after a deployment or a rollback.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<String>,
 }

@@ -8,10 +8,11 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 ///
 /// Hosts in `unfit` lead no cohorts, and hosts in `last` lead only cohorts that no other host can
 /// lead. Leadership is spread over the remaining hosts as evenly as the atlas allows. If all
-/// cohorts have the same hosts, the counts differ by at most one. In general, no chain of
-/// leadership transfers could narrow the gap between the most and the least loaded host. While a
-/// cohort moves, hosts in both origin and target are preferred, then the other origin hosts. Hosts
-/// that are only in the target do not vote until the end of the move.
+/// cohorts have the same hosts, the numbers of cohorts that those hosts lead differ by at most one.
+/// In the general case, no chain of leadership transfers can further narrow the gap between the
+/// most and the least loaded host. While a cohort is moving, hosts in both its origin and its
+/// target are preferred, followed by the other origin hosts. Hosts that are only in the target do
+/// not vote until the end of the move.
 ///
 /// Each cohort in turn is assigned its least loaded host, with ties broken by the smaller ID.
 /// Chains of leadership transfers then remove the remaining imbalance, as in Harvey et al.,

@@ -2,7 +2,8 @@
 //! as JSON and the CLI reads. Some also travel between peers in a binary form, so the order of
 //! fields and variants is part of the wire format.
 //!
-//! [`operating`] has the pure functions that interpret a status. Nothing here does I/O.
+//! [`operating`] contains the pure functions that interpret a cell's status. This crate performs no
+//! I/O.
 #![forbid(unsafe_code)]
 
 pub mod access;

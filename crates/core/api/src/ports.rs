@@ -1,5 +1,5 @@
-//! The `Skein-Ports` header, with which a client that knows one HTTP port of a server discovers
-//! the other port.
+//! The `Skein-Ports` header, which lets a client that knows one of a server's HTTP ports discover
+//! the other.
 
 use std::fmt;
 

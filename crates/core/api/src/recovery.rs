@@ -151,8 +151,9 @@ pub enum RecoveryAction {
     /// The replicas have conflicting writes, and the operator has not chosen which to keep. A plan
     /// with this action cannot be executed.
     Undecided,
-    /// A resharding has replaced the cohort, so its diverged replicas can only be discarded, and
-    /// the operator has not agreed to that. A plan with this action cannot be carried out.
+    /// A resharding has replaced the cohort, so the only option is to discard its diverged
+    /// replicas, but the operator has not agreed to this. A plan with this action cannot be
+    /// executed.
     Replaced,
     /// No reachable peer has a readable replica. The group stays unavailable.
     NoCopy,

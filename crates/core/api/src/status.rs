@@ -271,7 +271,7 @@ pub struct MoveStatus {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct CatalogStatus {
-    /// The newest catalog version known here; 0 before the bootstrap.
+    /// The newest catalog version known to this peer; 0 until the cell is bootstrapped.
     pub version: u64,
     /// The schema version.
     pub schema_version: u64,
@@ -315,7 +315,7 @@ pub struct PeerReclaim {
     pub freed_bytes: u64,
     /// Bytes that can be freed now.
     pub left_bytes: u64,
-    /// Bytes that are deleted or replaced, but still readable.
+    /// The size of the values that have been deleted or replaced but are still readable.
     pub readable_bytes: u64,
     /// The timestamp of the latest deletion or overwrite counted in `readable_bytes`.
     pub superseded_until: TxClock,

@@ -56,7 +56,8 @@ pub struct TableEventBody {
 /// The response to rewinding rows to an earlier state.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RewindBody {
-    /// The number of rows that were created, changed or deleted, or that would be in a dry run.
+    /// The number of rows created, changed or deleted. In a dry run, the number that would have
+    /// been affected.
     pub rows: u64,
     /// The number of affected rows that previously had no value.
     pub created: u64,

@@ -17,7 +17,8 @@ pub struct BackupSchedule {
     pub every_seconds: std::num::NonZeroU32,
     /// The retention policy for backups.
     pub keep: Keep,
-    /// Whether the schedule is paused, so that servers do not access their targets.
+    /// Whether the schedule is paused. While it is paused, servers do not access their backup
+    /// targets.
     pub paused: bool,
 }
 
@@ -109,9 +110,9 @@ impl BackupState {
         self.restored.as_ref().is_some_and(|restored| restored.at < time && time < restored.start)
     }
 
-    /// The timestamp from which transaction outcomes are known. A transaction whose ID a server
-    /// generated earlier may be included in the restored rows, but backups do not record its
-    /// outcome.
+    /// The timestamp from which transaction outcomes are known. If a server generated a
+    /// transaction's ID before this time, the restored rows may include the transaction's writes,
+    /// but backups do not record its outcome.
     pub fn outcomes_from(&self) -> TxClock {
         let from = |it: &Restored| it.start.min(TxClock(it.at.0.saturating_add(SKEW_MAX_MICROS)));
         self.restored.as_ref().map_or(TxClock::ZERO, from)

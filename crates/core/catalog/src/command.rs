@@ -1,6 +1,6 @@
 //! Catalog commands and their results.
 //!
-//! Commands use compare-and-set semantics: each has a precondition, and has no effect unless it
+//! Commands use compare-and-set semantics: each command takes effect only if its precondition
 //! holds. Peer messages and log entries use the same encoding:
 //!
 //! ```text
@@ -62,8 +62,8 @@ pub struct Requester {
 pub enum Command {
     /// Bootstraps the cell. This is the first command of every catalog, and is rejected afterwards.
     Bootstrap(Bootstrap),
-    /// Sets target hosts without changing the number of cohorts; a different number is rejected.
-    /// Logs may contain this command, but peers no longer send it.
+    /// Sets the cohorts' target hosts. The command is rejected if it would change the number of
+    /// cohorts. Logs may still contain this command, but peers no longer send it.
     PutAtlas {
         /// The cohorts. Only their target hosts are used.
         targets: Vec<Cohort>,
@@ -549,7 +549,7 @@ pub struct ReshardStep {
     pub begun: Vec<RaftGroupId>,
     /// Whether a majority of every cohort knows of the resharding.
     pub known: bool,
-    /// Slices that their new cohorts have taken over.
+    /// The slices that have been taken over by their new cohorts.
     pub opened: Vec<u32>,
     /// The Raft groups that have stopped importing.
     pub dropped: Vec<RaftGroupId>,

@@ -440,8 +440,8 @@ fn forget(before: &CatalogState, host: HostId) -> Result<Option<CatalogState>, R
 }
 
 /// Whether the hosts in `left` form a quorum in every state of a move between these two sets of
-/// voters: with either set, with both jointly, or with one set and a leader from the other that has
-/// not transferred leadership yet.
+/// voters. During the move, the voters may be either set alone, both sets jointly, or one set plus
+/// a leader from the other set that has not yet transferred leadership.
 fn survive(ends: [&BTreeSet<HostId>; 2], left: &BTreeSet<HostId>) -> bool {
     let with_leader = |end: &BTreeSet<HostId>, other: &BTreeSet<HostId>| {
         other.difference(end).all(|leader| decide(&end.iter().chain([leader]).copied().collect(), left))

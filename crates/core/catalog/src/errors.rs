@@ -27,8 +27,8 @@ pub enum CatalogError {
         /// Why the wait ended.
         why: String,
     },
-    /// The cell is not bootstrapped yet, and the host responsible cannot bootstrap it. Nothing
-    /// changed.
+    /// The cell is not bootstrapped yet, and the host that should bootstrap it is unable to.
+    /// Nothing changed.
     #[error("only {host}, the first host of cohort 0, can create the cell, but that host {why}")]
     NoFounder {
         /// The host responsible for the bootstrap.
@@ -51,7 +51,7 @@ pub enum CatalogError {
         /// The reason, and what to do.
         why: String,
     },
-    /// Another host is bootstrapping the cell at this moment. Nothing was done here; try again.
+    /// Another host is currently bootstrapping the cell. This peer made no changes; try again.
     #[error("host {host} is creating the cell; try again in a few seconds")]
     BeingFounded {
         /// The host that is bootstrapping the cell.

@@ -145,11 +145,11 @@ pub struct CatalogInfo {
     pub leading: bool,
     /// The number of log entries applied here.
     pub applied: u64,
-    /// The number of log entries known here to be committed.
+    /// The number of log entries that this peer knows to be committed.
     pub committed: u64,
     /// The hosts that should replicate the catalog.
     pub members: BTreeSet<HostId>,
-    /// The voters that this peer's replica knows; empty if the peer is not a member.
+    /// The voters known to this peer's replica; empty if the peer is not a member.
     pub voters: BTreeSet<ReplicaAddr>,
     /// The error that stopped this peer's replica, if any.
     pub failure: Option<String>,
@@ -237,8 +237,8 @@ impl Catalog {
         self.inner.known.learn(state).await
     }
 
-    /// Fetches the state that a summary describes from the first of these hosts that has it.
-    /// Returns whether it was new.
+    /// Fetches the state described by a summary, trying the given hosts in order. Returns whether
+    /// the state was new to this peer.
     ///
     /// # Errors
     ///
@@ -331,7 +331,7 @@ impl Catalog {
     }
 
     /// Pushes this peer's state to the connected peers, so that an acknowledged change takes effect
-    /// there. Waits for at most half a second.
+    /// on them too. Waits for at most half a second.
     pub async fn spread(&self, deadline: Instant) {
         self.inner.spread(deadline).await;
     }
@@ -372,7 +372,7 @@ impl Catalog {
         self.inner.group().handle_fetch(from, body)
     }
 
-    /// The leader of the catalog's group, as this peer's replica knows it.
+    /// The leader of the catalog's group, according to this peer's replica.
     pub fn role(&self) -> watch::Receiver<Role> {
         self.inner.group().role()
     }
@@ -535,7 +535,7 @@ impl Inner {
         locked(&self.observed)
     }
 
-    /// Creates a request that was never sent before.
+    /// Creates a new request, as opposed to a retry.
     pub(crate) fn request(&self, command: Command) -> Request {
         // `after` must be a committed index. Both the known state and the applied position contain
         // only committed entries, so use whichever is later.

@@ -51,8 +51,8 @@ pub trait CatalogLink: Send + Sync + 'static {
     /// The currently connected hosts, possibly including the local host.
     fn reachable(&self) -> Vec<HostId>;
 
-    /// The evidence, if any, that a cell with this ID exists and that this peer does not belong to
-    /// it.
+    /// The evidence, if any, that a cell with the same cell ID exists and that this peer is not a
+    /// member of it.
     fn turned_away(&self) -> Option<String> {
         None
     }
@@ -120,7 +120,7 @@ pub(crate) enum CatalogCall {
     Watch {
         /// The key.
         key: String,
-        /// The version that the sender has; 0 for no value.
+        /// The version that the sender has; 0 if the sender last saw the key as absent.
         version: u64,
         /// The maximum time to wait for a change.
         wait: Duration,
@@ -133,7 +133,8 @@ pub(crate) enum CatalogCall {
         /// The version that the sender has.
         have: u64,
     },
-    /// Announces a state of this version. A peer that has an older one fetches it from the sender.
+    /// Announces that the sender has this version of the state. A peer with an older version
+    /// fetches the new state from the sender.
     Learn {
         /// The version that the sender has.
         version: u64,

@@ -56,7 +56,8 @@ impl CatalogMachine {
         locked(&self.now)
     }
 
-    /// Reads the content. The closure must be fast, because no entry is applied meanwhile.
+    /// Reads the content. The closure must be fast, because no entries can be applied while it
+    /// runs.
     pub(crate) fn look<T>(&self, look: impl FnOnce(&Content) -> T) -> T {
         look(&self.now().saved.content)
     }
@@ -97,7 +98,7 @@ impl CatalogMachine {
         self.replace(Saved::default()).await
     }
 
-    /// Replaces the whole content and its position, durably.
+    /// Durably replaces the entire content and its log position.
     pub(crate) async fn replace(&self, saved: Saved) -> Result<(), MachineError> {
         let _one_at_a_time = self.writing.clone().lock_owned().await;
         self.write(saved.clone()).await?;
@@ -108,7 +109,7 @@ impl CatalogMachine {
         Ok(())
     }
 
-    /// Writes the file on a thread that may block.
+    /// Writes the file on a thread where blocking is allowed.
     async fn write(&self, saved: Saved) -> Result<(), MachineError> {
         let disk = self.disk.clone();
         let written = skein_storage::blocking(move || file::write(&*disk, REPLICA, &saved)).await;
@@ -198,7 +199,7 @@ impl Machine for CatalogMachine {
     }
 }
 
-/// The catalog as of one entry, encoded as in its file.
+/// A snapshot of the catalog at a given log entry, encoded in the catalog's file format.
 pub struct CatalogView {
     place: Option<Bytes>,
     bytes: Bytes,

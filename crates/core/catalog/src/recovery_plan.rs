@@ -36,8 +36,8 @@ pub struct ExpectedGroup {
     pub hosts: BTreeSet<HostId>,
 }
 
-/// Returns the group's replicas whose committed entries conflict with those on `source`, and that
-/// have not been discarded yet.
+/// Returns the group's replicas that have not yet been discarded and whose committed entries
+/// conflict with those on `source`.
 pub fn conflicting_with(
     source: HostId,
     group: RaftGroupId,
@@ -235,8 +235,8 @@ fn decide(
         return Some((RecoveryAction::NoCopy, BTreeSet::new()));
     };
     // After a conflict, discard all other replicas, because they could still form a majority
-    // without the source. Without a conflict they cannot, so the source can rebuild them or bring
-    // them up to date.
+    // without the source. If there is no conflict, they cannot form such a majority, so the source
+    // can rebuild them or bring them up to date.
     let stays = |it: &ReadableReplica<'_>| {
         it.host == source.host || !is_conflict && it.summary.last <= source.summary.last
     };

@@ -207,8 +207,8 @@ impl CatalogState {
         self.members.get(&host).map(|store| ReplicaAddr { store: *store, host })
     }
 
-    /// The hosts that a forced recovery has excluded, and that have not joined with a new directory
-    /// since. The atlas may still name them.
+    /// The hosts that were excluded by a forced recovery and have not since rejoined with a new
+    /// directory. The atlas may still list them.
     pub fn excluded_hosts(&self) -> BTreeSet<HostId> {
         self.excluded.values().copied().filter(|host| !self.members.contains_key(host)).collect()
     }
@@ -234,8 +234,9 @@ impl CatalogState {
         hosts.into_iter().filter_map(|host| self.replica(*host)).collect()
     }
 
-    /// The desired replicas for the cohort at `position`: on the target hosts in the moving state,
-    /// and on the origin hosts in the issuing state. Empty if the position is out of range.
+    /// The desired replicas for the cohort at `position`. They are on the target hosts while the
+    /// cohort is in the moving state, and on the origin hosts while it is in the issuing state.
+    /// Empty if the position is out of range.
     pub fn wanted_replicas(&self, position: usize) -> BTreeSet<ReplicaAddr> {
         self.atlas.cohorts.get(position).map_or_else(BTreeSet::new, |cohort| self.replicas(wanted(cohort)))
     }

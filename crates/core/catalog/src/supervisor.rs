@@ -60,8 +60,9 @@ impl Observed {
         self.seen.get(&host).copied().unwrap_or(0)
     }
 
-    /// The hosts that use this catalog version or a newer one. Hosts that a recovery has excluded
-    /// count as well: they can only return with a new directory, which learns the newest catalog.
+    /// The hosts that use this catalog version or a newer one. Hosts excluded by a recovery also
+    /// count, because they can only rejoin with a new directory, and will then receive the newest
+    /// catalog.
     fn who_knows(&self, state: &CatalogState, since: u64) -> BTreeSet<HostId> {
         let seen = self.seen.iter().filter(|(_, seen)| since <= **seen).map(|(host, _)| *host);
         seen.chain(state.excluded_hosts()).collect()

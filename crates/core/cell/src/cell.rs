@@ -1,4 +1,4 @@
-//! The handle on a cell that the rest of the program uses.
+//! The handle through which the rest of the program accesses a cell.
 
 mod access;
 mod administration;
@@ -187,7 +187,7 @@ impl Cell {
 
     /// Ensures that this peer has every catalog change that any peer acknowledged before this call.
     ///
-    /// Costs at most one request to the catalog's leader, which concurrent calls share.
+    /// Requires at most one request to the catalog's leader. Concurrent calls share that request.
     ///
     /// # Errors
     ///
@@ -268,10 +268,10 @@ impl Cell {
         }
     }
 
-    /// Records a client's read as a use of the row: extends a sliding TTL if that is due, and
-    /// returns the reply with the new TTL. If the row has changed or expired in the meantime, a
-    /// current read (`is_present`) gets the new state. If writes are unavailable, the TTL is
-    /// unchanged.
+    /// Records a client's read as a use of the row. If the row's sliding TTL is due for extension,
+    /// extends it and returns the reply with the new TTL. If the row has changed or expired in the
+    /// meantime, a read of the current state (`is_present`) returns the new state. If writes are
+    /// unavailable, the TTL is unchanged.
     pub fn record_use(
         &self,
         (table, key): (TableId, Bytes),
@@ -302,9 +302,9 @@ impl Cell {
         })
     }
 
-    /// Classifies a cohort's error. Returns `Ok` if another replica may serve the request, with the
-    /// reason if the request may already have been executed. Otherwise returns the error for the
-    /// client.
+    /// Classifies a cohort's error. Returns `Ok` if another replica may serve the request, and
+    /// otherwise the error for the client. If the request may already have been executed, the `Ok`
+    /// value explains why.
     fn unless_elsewhere(&self, error: RequestError, alone: bool) -> Result<Option<String>, RequestError> {
         let elsewhere = matches!(
             error,
@@ -327,8 +327,9 @@ impl Cell {
 
     /// Runs one transaction. A retry with the same client-supplied ID returns the recorded outcome.
     ///
-    /// If all rows and the ID belong to one cohort, the transaction is one log entry there.
-    /// Otherwise a coordinator runs it over several cohorts; see [`skein_cohort::coordinator`].
+    /// If all rows and the ID belong to one cohort, the transaction is a single entry in that
+    /// cohort's log. Otherwise a coordinator runs it across several cohorts; see
+    /// [`skein_cohort::coordinator`].
     pub async fn write(&self, mut tx: Transaction, mut deadline: Instant) -> Result<TxOutcome, RequestError> {
         // Reject oversized rows, because no replica could read them back from its log.
         tx.ops.iter().try_for_each(RowOp::check_size).map_err(|detail| RequestError::TooLarge { detail })?;

@@ -135,8 +135,7 @@ impl Cohort {
         self.inner.shared.failure()
     }
 
-    /// Stops this replica immediately, because it is known to lack entries that it had
-    /// acknowledged.
+    /// Immediately stops a replica that is known to have lost acknowledged entries.
     pub fn distrust(&self, why: &str) {
         self.inner.group.distrust(why);
     }
@@ -198,8 +197,8 @@ impl Cohort {
         }
     }
 
-    /// A digest of the rows, equal on replicas that have applied the same entries. Reads the whole
-    /// store.
+    /// A digest of the rows, which is identical on all replicas that have applied the same entries.
+    /// Reads the whole store.
     pub async fn digest(&self) -> Result<Digest, RequestError> {
         let rows = self.rows();
         let digest = blocking(move || rows.digest()).await;

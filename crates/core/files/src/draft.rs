@@ -6,7 +6,7 @@ use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// A temporary file that replaces the file at `path` when it is complete. Until then, the old file
+/// A temporary file that, once complete, replaces the file at `path`. Until then, the old file
 /// stays in place. An unfinished draft is removed when dropped, and one left behind by a crash is
 /// overwritten by the next draft.
 #[derive(Debug)]

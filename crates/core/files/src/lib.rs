@@ -8,9 +8,9 @@
 //!
 //! The checksum is in hexadecimal and covers `KIND FORMAT` and the body. BYTES is the body length.
 //!
-//! This is a separate crate because the client library also keeps such a file, and an application
-//! should not have to build a storage engine for it. `skein_storage::small_file` reads and replaces
-//! the same files through an abstraction that lets tests keep them in memory.
+//! This is a separate crate because the client library also keeps such a file, and applications
+//! should not have to compile a storage engine just for that. `skein_storage::small_file` reads and
+//! replaces the same files through an abstraction that lets tests keep them in memory.
 #![forbid(unsafe_code)]
 
 mod draft;

@@ -4,9 +4,9 @@ use skein_model::HostId;
 use std::fmt;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 
-/// The address on which a peer accepts gossip. It takes eighteen bytes in memory: IPv4 addresses
-/// are stored as IPv4-mapped IPv6, so that there is one form to compare. On the wire an IPv4
-/// address takes seven bytes, an IPv6 address nineteen.
+/// The address on which a peer accepts gossip. It takes 18 bytes in memory, because IPv4 addresses
+/// are stored in IPv4-mapped IPv6 form so that all addresses can be compared directly. On the wire,
+/// an IPv4 address takes 7 bytes and an IPv6 address takes 19.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Addr {
     ip: [u8; 16],

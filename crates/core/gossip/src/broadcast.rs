@@ -1,12 +1,12 @@
 //! Epidemic broadcast trees (Plumtree), with one tree per origin.
 //!
-//! Every peer has a place in the tree of each origin from which it recently received a broadcast: a
-//! parent link that delivers the origin's messages, and child links to forward them. All other
-//! links carry short announcements, batched for a few milliseconds. A peer uses announcements in
-//! three ways. If its parent fails to deliver, it grafts itself to an announcer. If another link is
-//! clearly faster, the peer makes that link its parent. When a link comes up, the two sides
-//! exchange what each missed. A payload that arrives twice prunes the link on which the duplicate
-//! arrived.
+//! A peer belongs to the tree of every origin from which it has recently received a broadcast. In
+//! each tree, it receives the origin's messages on a parent link and forwards them on child links.
+//! All other links carry short announcements, batched for a few milliseconds. A peer uses
+//! announcements in three ways. If its parent fails to deliver, the peer grafts itself to an
+//! announcer. If another link is clearly faster, the peer makes that link its parent. When a link
+//! comes up, the two sides exchange what each missed. A link that delivers a duplicate payload is
+//! pruned.
 //!
 //! An origin has no tree if it is new or has restarted, or if its tree was evicted to make room for
 //! more recent origins. Instead of flooding the network, its next broadcast is preceded by short
@@ -245,7 +245,7 @@ impl Broadcast {
     }
 
     /// Sends a broadcast to all peers. The local copy is reported as [`BroadcastEvent::Delivered`]
-    /// with no hops.
+    /// with a hop count of 0.
     ///
     /// # Errors
     ///
@@ -297,8 +297,8 @@ impl Broadcast {
         done
     }
 
-    /// Handles a new link: sends the neighbour a list of the retained broadcasts, so that it can
-    /// request what it missed.
+    /// Handles a new link by sending a list of the retained broadcasts, so that the neighbour can
+    /// request any that it missed.
     pub fn link_up(&mut self, link: Link, cx: &mut Cx<'_>) {
         self.shared.insert(link);
         if !self.cache.is_empty() {

@@ -12,10 +12,10 @@
 //! ranges and finally exchange the records that differ. Settings are replicated by the same
 //! mechanisms.
 //!
-//! Only the owner can change its facts. A broadcast about another peer's facts is rejected. An
-//! owner that receives its own facts at a version it never issued publishes the true ones again
-//! with a higher version. Facts relayed by anti-entropy cannot be verified, so the layers above
-//! must treat all facts as hints.
+//! A peer's facts can be changed only by that peer, their owner. A broadcast about another peer's
+//! facts is rejected. If an owner receives its own facts at a version that it never issued, it
+//! republishes the correct facts with a higher version. Facts relayed by anti-entropy cannot be
+//! verified, so higher layers must treat all facts as hints.
 //!
 //! Suggested reading order for the submodules: `version`, `record` (one peer's facts), `own` (this
 //! peer's facts), `forest` (the index of all records, with range sums), `item` and `message` (the
@@ -107,7 +107,7 @@ pub struct Facts {
     record_bytes: usize,
     settings: Settings,
     departed: Departed,
-    /// The hash position of the peer that was probed last. Peers are probed in this order, so that
+    /// The hash position of the most recently probed peer. Peers are probed in hash order, so that
     /// none is skipped.
     asked_last: Option<u64>,
     pace: Pace,
@@ -344,7 +344,7 @@ impl Facts {
         length
     }
 
-    /// Sends to a neighbour; the bytes are charged to its budget.
+    /// Sends a message to a neighbour, and charges the bytes to that neighbour's budget.
     fn send_on(&mut self, link: Link, message: &FactsMessage, cx: &mut Cx<'_>) {
         let Some(to) = cx.links.get(link).map(|neighbour| neighbour.peer.addr) else { return };
         let bytes = self.send(to, message, cx);

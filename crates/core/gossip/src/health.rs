@@ -8,10 +8,11 @@
 //! single slow link or malicious peer therefore cannot cause a suspicion, however many accusations
 //! it produces.
 //!
-//! A peer that is accused by a quorum sends a refutation with a higher number than any before,
-//! which invalidates all accusations with lower numbers. These correspond to SWIM's incarnation
-//! numbers (Das, Gupta, Motivala, DSN 2002, section 4.2). [`HealthConfig::refutations_max`]
-//! prevents a peer that can send but is unreachable from refuting accusations indefinitely.
+//! A peer that is accused by a quorum sends a refutation with a higher number than any it has used
+//! before. This invalidates all accusations with lower numbers. The numbers correspond to SWIM's
+//! incarnation numbers (Das, Gupta, Motivala, DSN 2002, section 4.2).
+//! [`HealthConfig::refutations_max`] ensures that a peer that can send but cannot be reached does
+//! not keep refuting accusations indefinitely.
 //!
 //! When a widely used peer fails, thousands of other peers could accuse it at once. To prevent
 //! this, each peer waits for a random delay, biased towards long delays, and sends nothing if a
@@ -20,8 +21,8 @@
 //! of two. As a result, the number of broadcasts only slightly exceeds the quorum, however many
 //! peers detect the failure.
 //!
-//! Each peer decides from the accusations that it has received. The decisions agree to the extent
-//! that the broadcasts reached all peers.
+//! Each peer judges the health of the others from the accusations that it has received. Peers agree
+//! to the extent that they received the same broadcasts.
 
 mod case;
 mod config;
@@ -370,7 +371,7 @@ impl Health {
         pending.chain(self.cases.iter().map(|case| case.next(&self.config))).min()
     }
 
-    /// Processes the timers that are due at the time that [`Health::next_deadline`] returned.
+    /// Processes expired timers. Call this at the time returned by [`Health::next_deadline`].
     pub fn deadline(&mut self, now: Time, rng: &mut dyn Rng) {
         for at in (0..self.cases.len()).rev() {
             if self.cases[at].next(&self.config) <= now {

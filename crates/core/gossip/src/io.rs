@@ -3,7 +3,8 @@
 //! The node requires the following from the transport. Messages between two peers arrive intact, in
 //! order and at most once for the lifetime of their connection. Connections are opened on demand.
 //! The handshake supplies the remote peer's ID, address and wire format version, but does not
-//! authenticate them. Message loss is either reported as [`Input::Unreachable`] or not reported.
+//! authenticate them. Message loss may be reported as [`Input::Unreachable`], but may also be
+//! silent.
 
 use crate::addr::{Addr, Peer};
 use crate::links::Links;
@@ -52,7 +53,8 @@ pub enum Effect {
         /// The hop count.
         hops: u8,
     },
-    /// The address book or the passive view changed enough to be saved; see `GossipNode::remember`.
+    /// The address book or the passive view has changed enough to be worth saving; see
+    /// `GossipNode::remember`.
     Remember,
     /// An event that the application may want to act on.
     Event(GossipEvent),
@@ -86,7 +88,7 @@ pub enum Down {
     Silent,
     /// The transport reported that the connection broke.
     Lost,
-    /// One end closed the link, either to replace it or because that peer is leaving.
+    /// One of the two peers closed the link, either to replace it or in order to leave.
     Dropped,
 }
 

@@ -85,9 +85,8 @@ pub struct Neighbour {
     pub since: Time,
 }
 
-/// When a message was last received from and last sent to a neighbour. The times are in
-/// milliseconds and wrap around every 49 days, which is sufficient for measuring intervals of a few
-/// seconds.
+/// The times of the latest messages from and to a neighbour. They are in milliseconds and wrap
+/// around every 49 days, which is harmless when measuring intervals of a few seconds.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Clock {
     heard: u32,

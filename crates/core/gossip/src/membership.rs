@@ -6,10 +6,10 @@
 //!
 //! * **A newcomer gets two links by splitting an existing link** (Law and Siu, "Distributed
 //!   construction of random expander networks", INFOCOM 2003). A random walk that looks for two
-//!   links ends at some peer. That peer drops a random neighbour, points it at the newcomer, and
-//!   becomes a neighbour of the newcomer itself. All other peers keep their number of links, so
-//!   none needs to find a substitute. The result is a random regular graph, independent of the
-//!   newcomer's contact.
+//!   links ends at some peer. That peer drops a random neighbour, refers it to the newcomer, and
+//!   also links to the newcomer. Every existing peer keeps the same number of links, so none needs
+//!   to find a replacement. The result is a random regular graph, regardless of which peer the
+//!   newcomer contacted first.
 //! * **A single link** is found by a walk that stops at the first peer that either has too few
 //!   links or has a surplus link to hand over. If the walk finds neither, its final peer accepts a
 //!   surplus link. The number of peers with a surplus link therefore stabilises at the point where
@@ -246,7 +246,7 @@ impl Membership {
     }
 
     /// Leaves the overlay. Neighbours are introduced to each other in pairs, so that they need not
-    /// look for a substitute.
+    /// look for replacement links.
     pub(crate) fn leave(&mut self, step: &mut Step<'_>) {
         let mut link = self.links.iter().map(|(link, _)| link).collect::<Vec<_>>().into_iter();
         while let Some(one) = link.next() {
@@ -502,7 +502,7 @@ impl Membership {
     /// a neighbour (`None`).
     ///
     /// A sender that accounts for more than half of the requests in the current second is rejected
-    /// at the limit. Other senders are served up to twice the limit.
+    /// once the limit is reached. Other senders are served until the total reaches twice the limit.
     fn serve(&mut self, from: Option<Link>, now: Time) -> Result<(), Refused> {
         self.count_by_the_second(now);
         // The Boyer–Moore majority vote algorithm (1981) finds the majority sender with a single

@@ -14,8 +14,8 @@ use rand::{Rng, RngExt};
 use skein_model::HostId;
 use std::sync::Arc;
 
-/// The number of addresses from facts passed to the membership protocol each time that it runs out
-/// of contacts.
+/// How many addresses are taken from the facts and passed to the membership protocol whenever it
+/// runs out of contacts.
 const ADDRESSES_OFFERED: usize = 64;
 
 /// The complete node configuration. See each component for details.
@@ -49,9 +49,10 @@ pub struct Remembered {
 pub struct GossipNode {
     /// The earliest deadline across all components.
     due: Option<Time>,
-    /// The next broadcast deadline, and the earliest facts, query or health deadline; [`NEVER`] if
-    /// there is none. These are cached so that a heartbeat, the most frequent message, touches only
-    /// membership state, and a broadcast touches only membership state and the trees.
+    /// The next broadcast deadline, and the earliest deadline of the facts, query and health
+    /// components; [`NEVER`] if there is none. These are cached so that a heartbeat, the most
+    /// frequent message, touches only membership state, and a broadcast touches only membership
+    /// state and the trees.
     broadcast_due: Time,
     others_due: Time,
     membership: Membership,

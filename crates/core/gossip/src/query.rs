@@ -11,17 +11,17 @@
 //! message and sends one result.
 //!
 //! **No peer is counted twice.** A partial result lists the IDs of the peers that it counts, so
-//! overlaps are detected. This allows a simple recovery when the path to the root breaks: a peer
-//! whose parent has disconnected or has already responded sends its partial result directly to the
+//! overlaps are detected. This makes recovery simple when the path to the root breaks: a peer whose
+//! parent has disconnected or has already responded sends its partial result directly to the
 //! initiator (a *direct response*). The initiator sets direct responses aside until the tree has
-//! responded. Then it merges those that overlap with nothing counted so far, the largest first. The
-//! sets of honest peers are nested or disjoint (a peer's set contains those of its children
-//! completely), so this counts as many peers as possible. The price is about 8 bytes per peer and
-//! hop. Another benefit is that a result can name the missing peers.
+//! responded. It then merges them, largest first, skipping any that include a peer already counted.
+//! The ID sets that honest peers report are nested or disjoint (a peer's set fully contains those
+//! of its children), so this counts as many peers as possible. The IDs cost about 8 bytes per peer
+//! per hop, and also allow a result to name the missing peers.
 //!
 //! **No peer is omitted silently.** A partial result also lists the peers that were queried but did
-//! not respond. The initiator reports those peers, and every peer that it knows from node
-//! attributes, as missing unless they are eventually counted; see [`Coverage`].
+//! not respond. The initiator expects results from those peers and from every peer whose node
+//! attributes it holds. Any that remain uncounted are reported as missing; see [`Coverage`].
 //!
 //! Limitations: a peer can lie about its node attributes and about which peers its result covers,
 //! as long as the numbers are plausible. If it falsely claims to cover a peer, that peer's own
@@ -253,8 +253,8 @@ impl Queries {
         }
     }
 
-    /// Handles a duplicate of the query. The sender believes that it is the parent and would wait
-    /// for a result; the reply informs it that this peer has a different parent.
+    /// Handles a duplicate of the query. The sender believes that it is this peer's parent and
+    /// would wait for a result, so this peer replies that it has a different parent.
     pub fn again(&mut self, id: QueryId, link: Link, cx: &mut Cx) {
         let (Some(at), Some(neighbour)) = (self.find(id), cx.links.get(link)) else { return };
         if self.running[at].up != Up::Parent(neighbour.peer) {

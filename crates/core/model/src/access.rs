@@ -144,8 +144,8 @@ impl fmt::Display for AccessList {
     }
 }
 
-/// Appends a user to the text of an access list. `rules` is the text between the user's braces,
-/// such as `read orders; limit: 100/s`.
+/// Appends a user to the text of an access list. `rules` is the text inside the braces of the
+/// user's definition, such as `read orders; limit: 100/s`.
 ///
 /// # Errors
 ///

@@ -8,8 +8,8 @@
 //! * *Wall-clock time*, for older writes. It is trusted only after the peers' clocks have agreed
 //!   for an hour (`cell/src/peer/clocks.rs`). By this measure, even the last write before startup
 //!   may be outside the table's retention period, either because the server was down for a long
-//!   time or because the clock is ahead. The two cases are indistinguishable, so the interval
-//!   between the last write and startup then does not count towards retention.
+//!   time or because the clock is ahead. The two cases are indistinguishable, so in both the
+//!   interval between the last write and startup does not count towards retention.
 //!
 //! After a cohort's clock has run ahead, its timestamps remain in the future for a long time. Its
 //! history still expires on schedule, because age does not depend on the wall clock.
@@ -23,8 +23,8 @@ const DAY: Duration = Duration::from_secs(86_400);
 /// Ages have a relative precision of `1 / PRECISION` and a resolution of one second.
 const PRECISION: u32 = 16;
 
-/// A series of samples, each recording when a cohort's clock passed a timestamp. A write at or
-/// before a sampled timestamp is at least as old as the sample.
+/// A series of samples, each recording when a cohort's clock passed a timestamp. A write with that
+/// timestamp or an earlier one is at least as old as the sample.
 ///
 /// All `now` arguments must come from the same monotonic clock, whose origin is arbitrary.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -164,7 +164,7 @@ mod tests {
     #[test]
     fn a_start_with_a_clock_that_is_ahead_costs_no_history_however_long_it_stays_so() {
         let mut world = World::new();
-        // Record a last timestamp before the clock jumps ten days ahead.
+        // Record one final timestamp before the clock jumps ten days ahead.
         world.run(Duration::from_secs(60), Duration::from_secs(60));
         world.ahead = micros(10 * DAY);
         world.run(20 * HOUR, Duration::from_secs(60));

@@ -19,7 +19,7 @@ pub const STATE_KEY: &[u8] = b"apps";
 const APPS_MAX: usize = 256;
 /// The maximum number of distinct handler names over the lifetime of one app.
 const QUEUES_MAX: usize = 1024;
-/// The number of app versions retained for rollback. Workflows retain the versions that they use
+/// The number of app versions retained for rollback. Versions in use by workflows are retained
 /// separately.
 const VERSIONS_KEPT: usize = 10;
 

@@ -4,8 +4,8 @@
 //! (length - 1)` owns the row. An administrator submits the target placement, and [`Atlas::next`]
 //! derives the next state of each cohort. A cohort whose peers change goes from *settled* to
 //! *issuing* (its peers receive the new atlas), to *moving* (its rows are copied), and back to
-//! *settled*. When a move is cancelled, the cohort is *returning* until the former target peers are
-//! known to hold no rows and to be no longer voters.
+//! *settled*. When a move is cancelled, the cohort is *returning* until it is confirmed that the
+//! former target peers hold no rows and are no longer voters.
 
 mod json;
 pub mod spread;
@@ -126,8 +126,8 @@ impl Cohort {
         }
     }
 
-    /// All peers that can serve the cohort's rows: origin, target and the target of a cancelled
-    /// move, ascending and without duplicates.
+    /// All peers that can serve the cohort's rows: the origin, the target, and the target of any
+    /// cancelled move. The IDs are in ascending order, without duplicates.
     pub fn hosts(&self) -> impl Iterator<Item = HostId> {
         let (some, others) = match self {
             Cohort::Returning { hosts, from } => (hosts, from),
@@ -228,9 +228,9 @@ impl Atlas {
         hash as usize & self.mask()
     }
 
-    /// Counts, for each peer, the cohorts on that peer that hold rows in `slice`. The result is
-    /// sorted by peer ID and omits zero counts. For a cohort in transition, both origin and target
-    /// peers are counted.
+    /// For each peer, counts how many of its cohorts hold rows in `slice`. The result is sorted by
+    /// peer ID and omits zero counts. For a cohort in transition, both origin and target peers are
+    /// counted.
     pub fn slice_weights(&self, slice: Slice) -> Vec<(HostId, u32)> {
         let first = slice.slice() as usize & self.mask();
         let mut weights = BTreeMap::new();

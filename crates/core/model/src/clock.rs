@@ -116,8 +116,8 @@ impl HybridClock {
         self.last
     }
 
-    /// The current timestamp, without issuing it: the wall clock, or the latest timestamp issued,
-    /// seen or promised if that is later.
+    /// Returns the current timestamp without issuing it. This is the maximum of the wall-clock time
+    /// and all timestamps issued, seen or promised so far.
     pub fn now(&self, wall: u64) -> TxClock {
         self.last.max(TxClock(wall))
     }

@@ -1,4 +1,4 @@
-//! Failpoints: steps at which the simulator halts a task so that it can kill the process at exactly
+//! Failpoints: steps at which the simulator halts a task in order to kill the process at exactly
 //! that point. They cover multi-cohort transaction coordinators, leaders that are changing voters
 //! or importing rows, and replica moves between drives. Like the bugs in
 //! [`planted`](crate::planted), failpoints are compiled in only with the `planted` feature.

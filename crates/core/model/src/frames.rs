@@ -45,8 +45,8 @@ pub fn begin(out: &mut BytesMut, number: u32) -> usize {
     at
 }
 
-/// Completes the frame that starts at `at`. `more` is the number of message bytes that will follow
-/// separately from `out`. Fails if the message is too large for a frame.
+/// Completes the frame that starts at `at`. `more` is the number of message bytes that are not in
+/// `out` and will be sent after it. Fails if the message is too large for a frame.
 pub fn end(out: &mut BytesMut, at: usize, more: usize) -> Result<(), TooLong> {
     let length = out.len().saturating_sub(at + HEAD_BYTES).saturating_add(more);
     let max = u32::MAX as usize;

@@ -34,8 +34,8 @@ macro_rules! id {
     };
 }
 
-/// Writes IDs as text in text formats such as JSON, where many parsers lose the last bits of 64-bit
-/// numbers. Binary formats carry the number.
+/// Serialises IDs as strings in text formats such as JSON, where many parsers lose the low bits of
+/// 64-bit numbers. Binary formats encode IDs as numbers.
 macro_rules! text_in_json {
     ($($name:ident),*) => {$(
         impl Serialize for $name {

@@ -245,7 +245,7 @@ pub struct UniqueReservation {
     pub index_key: IndexKey,
     /// The timestamp at which the index was searched for the index key.
     pub searched: TxClock,
-    /// Whether another row has the index key, so that the operation must be rejected.
+    /// Whether another row has the index key, in which case the operation must be rejected.
     pub is_taken: bool,
 }
 

@@ -1,10 +1,10 @@
 //! Skein's data model, free of I/O: IDs, version ordering, row partitioning into slices and
 //! cohorts, transactions, access control and the configuration languages.
 //!
-//! Nothing here opens a file, reads a clock or generates random numbers. The caller passes all of
-//! these as arguments. Read in this order: [`ids`], [`clock`], [`row`], [`tx`], [`anchor`],
-//! [`window`], [`schema`], [`atlas`], [`access`], [`system_tables`], [`table_events`], [`origin`],
-//! [`apps`], [`index`], [`budget`], [`large`], [`frames`].
+//! Nothing here opens a file, reads a clock or generates random numbers. The caller passes in any
+//! data, times and random values. Read the modules in this order: [`ids`], [`clock`], [`row`],
+//! [`tx`], [`anchor`], [`window`], [`schema`], [`atlas`], [`access`], [`system_tables`],
+//! [`table_events`], [`origin`], [`apps`], [`index`], [`budget`], [`large`], [`frames`].
 #![forbid(unsafe_code)]
 
 #[macro_use]

@@ -1,6 +1,6 @@
-//! Admission control based on a request memory budget. Memory is reserved before data is read. The
-//! server makes reservations for client requests, and the cell for requests forwarded by other
-//! peers.
+//! Admission control based on a memory budget for requests. Memory is reserved before data is read.
+//! The server reserves memory for client requests, and the cell does so for requests forwarded by
+//! other peers.
 //!
 //! Responses may use at most half of the budget, so that slow readers and watchers cannot prevent
 //! writes.
@@ -52,8 +52,8 @@ struct ShareState {
 }
 
 impl ShareState {
-    /// The pool usage limit for this share, assuming that it would hold `held` bytes. `common` is
-    /// the part of the pool available to ordinary users, and `limit` is the total budget.
+    /// The limit on pool usage that applies if this share holds `held` bytes. `common` is the part
+    /// of the pool available to ordinary users, and `limit` is the total budget.
     fn threshold(&self, held: usize, common: usize, limit: usize) -> usize {
         let (held_max, ceiling) = match self.kind {
             ShareKind::Unauthenticated => (limit / 16, common),
@@ -202,7 +202,7 @@ impl Permit {
 
     /// Whether a response of this size may exceed the budget. This is allowed if the response is
     /// for an administrator, if it needs at least a quarter of the budget, or if it is large and
-    /// would fit without the memory held by other users.
+    /// would fit once other users released their memory.
     fn may_overdraw(&self, bytes: usize) -> bool {
         let limit = self.budget.limit();
         let is_crowded_out = self.budget.share.as_ref().is_some_and(|share| {
@@ -234,7 +234,8 @@ impl Permit {
         self.bytes -= bytes;
     }
 
-    /// Attaches the permit to `bytes`, so that it is released when the last reference is dropped.
+    /// Attaches the permit to `bytes`. The permit is released when the last reference to the bytes
+    /// is dropped.
     pub fn hold(self, bytes: Bytes) -> Bytes {
         holding(bytes, self)
     }
@@ -258,7 +259,7 @@ fn add_within(count: &AtomicUsize, more: usize, limit: usize) -> bool {
     count.fetch_update(Ordering::Relaxed, Ordering::Relaxed, sum).is_ok()
 }
 
-/// Attaches `guard` to `bytes`, so that it lives until the last reference is dropped.
+/// Attaches `guard` to `bytes`. The guard lives until the last reference to the bytes is dropped.
 pub fn holding(bytes: Bytes, guard: impl Send + 'static) -> Bytes {
     Bytes::from_owner(Held { bytes, _guard: guard })
 }

@@ -30,9 +30,9 @@ impl Origin {
         Origin { time: TxClock::ZERO, site }
     }
 
-    /// The origin of the version with this timestamp, given the origin stored with it. A version
-    /// written before its table joined a replication group has no site; `home` returns the site
-    /// that the cell had at a timestamp.
+    /// Returns a version's full origin, given its timestamp and its stored origin. A version
+    /// written before its table joined a replication group has no stored site, so `home` supplies
+    /// the cell's site ID as of that timestamp.
     pub fn of(stored: Option<Origin>, time: TxClock, home: impl FnOnce(TxClock) -> SiteId) -> Origin {
         let time = stored.map(|it| it.time).filter(|it| *it != TxClock::ZERO).unwrap_or(time);
         let site = stored.map(|it| it.site).filter(|it| *it != SiteId::UNKNOWN);
@@ -93,7 +93,8 @@ pub struct Conflict {
     pub key: Bytes,
     /// The winning write.
     pub winner: Origin,
-    /// The losing write. Its value can be read at its timestamp in the cell that accepted it.
+    /// The losing write. Its value can be read from the cell that accepted the write, as of the
+    /// write's timestamp.
     pub loser: Origin,
 }
 

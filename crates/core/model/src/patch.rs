@@ -1,5 +1,5 @@
-//! Atomic read-modify-write operations, which the leader computes from a row's current value:
-//! counters, JSON merge patch (RFC 7396), JSON Patch (RFC 6902), and appended bytes.
+//! Atomic read-modify-write operations, which the leader applies to a row's current value: counter
+//! updates, JSON merge patch (RFC 7396), JSON Patch (RFC 6902), and appends.
 //!
 //! Parts of the value that a patch does not touch are preserved byte for byte, including white
 //! space, escapes and duplicate field names. If a name is duplicated, the last occurrence is used.
@@ -231,7 +231,7 @@ pub fn check_json_patch(patch: &str) -> Result<(), String> {
     checked.map_err(|_| error.unwrap_or_else(|| "a JSON Patch must be an array of operations".to_owned()))
 }
 
-/// Whether a merge patch was possibly intended as a JSON Patch or a replacement value. This is the
+/// Whether a merge patch may have been intended as a JSON Patch or a replacement value. This is the
 /// case if it is not an object, or is a single valid JSON Patch operation.
 pub fn is_doubtful_merge_patch(json: &str) -> bool {
     shape(json) != Shape::Object || Step::parse(json).is_ok()
@@ -248,10 +248,11 @@ pub fn member<'a>(json: &'a str, pointer: &str) -> Option<&'a str> {
     get(json, pointer, &mut Budget::new(Cost::UNLIMITED)).ok()
 }
 
-/// The byte offset at which JSON nests more deeply than [`JSON_DEPTH_MAX`], if it does.
+/// The byte offset at which the nesting depth first exceeds [`JSON_DEPTH_MAX`], or `None` if it
+/// never does.
 pub fn too_deep_at(json: &[u8]) -> Option<usize> {
-    // Fast path: the depth cannot exceed the limit unless the total number of opening brackets
-    // does, counting those inside strings.
+    // Fast path: if the total number of opening brackets, including those inside strings, is within
+    // the limit, then so is the depth.
     json.iter().filter(|byte| matches!(byte, b'[' | b'{')).nth(JSON_DEPTH_MAX)?;
     let (mut depth, mut in_string, mut escaped) = (0usize, false, false);
     for (offset, byte) in json.iter().enumerate() {
@@ -641,7 +642,7 @@ impl<'a> Tree<'a> {
         Ok(out)
     }
 
-    /// A close upper bound on the serialised length.
+    /// A tight upper bound on the serialised length.
     fn printed_len(&self, budget: &mut Budget) -> Result<usize, OverBudget> {
         budget.work(CHILD_WORK)?;
         match self {

@@ -28,7 +28,7 @@ named! {
         ReadPastUndecided = "read-past-undecided",
         /// A multi-cohort scan uses the latest cohort timestamp instead of a consistent cut.
         SkippedCut = "skipped-cut",
-        /// A request for the status of a running transaction aborts it.
+        /// Requesting the status of a running transaction aborts the transaction.
         HastyAbort = "hasty-abort",
         /// A transaction that the client retries is executed again.
         ForgottenOutcome = "forgotten-outcome",
@@ -67,7 +67,7 @@ named! {
         /// Tombstones are removed before another cell has received them, and replication continues
         /// regardless.
         EarlyTombstone = "early-tombstone",
-        /// A cell does not notice that it has lost writes which it has sent to another cell.
+        /// A cell does not notice that it has lost writes after sending them to another cell.
         UnnoticedRollback = "unnoticed-rollback",
         /// A cell reapplies its own writes when it receives them back from other cells.
         OwnWritesAgain = "own-writes-again",
@@ -87,8 +87,8 @@ named! {
         EventTwice = "event-twice",
         /// A call that hit a conflict returns the reply of the failed attempt.
         StaleReply = "stale-reply",
-        /// An undelayed event is ordered by the receiving peer's clock instead of its commit
-        /// timestamp.
+        /// An event with no delay is ordered by the receiving peer's clock instead of by the
+        /// event's commit timestamp.
         PeerDueTime = "peer-due-time",
         /// A multi-cohort transaction does not fire triggers.
         LostTrigger = "lost-trigger",
@@ -115,7 +115,7 @@ named! {
         AckUnreceived = "ack-unreceived",
         /// A follower acknowledges entries before they are on disk.
         AckUnsynced = "ack-unsynced",
-        /// A candidate requests votes before its own vote is on disk.
+        /// A candidate requests votes before its own vote has been saved to disk.
         UnsavedVote = "unsaved-vote",
         /// A leader counts an acknowledgement that a follower sent before it restarted.
         StaleAck = "stale-ack",

@@ -15,7 +15,7 @@ named! {
         ReplicaRelocated = "a replica moved to another drive",
         /// A replica's log had no room for new entries.
         LogFull = "a replica's log had no room for new entries",
-        /// A leader completed a voter change that removed it from the voters.
+        /// A leader completed a membership change in which it ceased to be a voter.
         LeaderWithoutVote = "a leader that was no longer a voter transferred leadership",
         /// A leader lost an entry and resumed leadership in the same term.
         LeadershipResumed = "a leader lost an entry and resumed leadership",

@@ -28,7 +28,8 @@ use std::collections::{BTreeMap, HashMap};
 pub use edit::TableSettings;
 pub use error::{SchemaError, SchemaFault, SchemaProblem};
 
-/// First path segments that the server reserves; they are not valid table names.
+/// Names that the server reserves as the first segment of a URL path. They are not valid table
+/// names.
 pub const RESERVED_NAMES: [&str; 16] = [
     "table",
     "atlas",
@@ -130,7 +131,7 @@ pub struct TableSchema {
     pub backed_up: bool,
 }
 
-/// An accepted schema: its text, verbatim, and the parsed tables. The default is the empty schema.
+/// An accepted schema: its original text and the parsed tables. The default is the empty schema.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Schema {
     text: String,

@@ -1,9 +1,9 @@
 //! Table-wide events: truncate, drop, restore, purge, fence, and trigger or configuration changes.
 //!
-//! An event is an ordinary transaction that writes one *marker* to each cohort, so it has one
-//! commit timestamp. A marker locks the whole table in its cohort. The store keeps no row for it,
-//! but adds the event to the table's [`TableState`]. `docs/internals/tables.md` describes the
-//! design.
+//! An event is an ordinary transaction that writes one *marker* to each cohort, so it has a single
+//! commit timestamp. A marker locks the whole table in its cohort. Instead of keeping the marker as
+//! a row, the store adds the event to the table's [`TableState`]. `docs/internals/tables.md`
+//! describes the design.
 
 use crate::apps::{QueueId, Trigger};
 use crate::index::Index;
@@ -22,7 +22,7 @@ named! {
         Dropped = "dropped",
         /// A dropped table accepts requests again.
         Restored = "restored",
-        /// All rows are deleted together with their history. The ID can be used again.
+        /// All rows are deleted together with their history. The table ID can then be reused.
         Purged = "purged",
         /// The table rejects writes authorised by an earlier version of the cell's replication
         /// group configuration.
@@ -123,7 +123,7 @@ pub struct TableState {
     dropped: TxClock,
     restored: TxClock,
     purged: TxClock,
-    /// When the table was emptied or purged, in ascending order.
+    /// The timestamps at which the table was emptied or purged, in ascending order.
     emptied: Vec<TxClock>,
     fence: u64,
     /// The latest trigger state (version and enabled bit) for each queue: the highest value seen in
@@ -222,7 +222,8 @@ impl TableState {
             .filter(|(_, time)| *time != TxClock::ZERO)
     }
 
-    /// When the table was dropped, unless it was restored or purged since.
+    /// When the table was dropped; `None` if it was never dropped, or has since been restored or
+    /// purged.
     pub fn dropped(&self) -> Option<TxClock> {
         (self.restored.max(self.purged) < self.dropped).then_some(self.dropped)
     }
@@ -242,7 +243,8 @@ impl TableState {
         self.emptied[..self.emptied.partition_point(|it| *it <= time)].last().copied().unwrap_or_default()
     }
 
-    /// Discards events that affect no read at or after `horizon`. Returns whether there were any.
+    /// Discards events that cannot affect reads at or after `horizon`. Returns whether any were
+    /// discarded.
     pub fn forget_before(&mut self, horizon: TxClock) -> bool {
         let passed = self.emptied.partition_point(|it| *it <= horizon);
         self.emptied.drain(..passed.saturating_sub(1));

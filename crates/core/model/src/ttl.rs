@@ -55,7 +55,7 @@ impl Ttl {
     }
 
     /// The time from a write or extension until expiry, in microseconds. A sliding TTL gets an
-    /// extra 50%, so that reads extend it at most twice per TTL.
+    /// extra 50%, so that reads extend it at most twice per TTL period.
     fn period_micros(self) -> u64 {
         u64::from(self.seconds) * if self.sliding { 1_500_000 } else { 1_000_000 }
     }

@@ -64,14 +64,14 @@ impl VersionInfo {
     /// expires at the same time as the original, or on arrival if that time has already passed.
     pub fn ends(&self, time: TxClock) -> Option<TxClock> {
         let written = || Origin::of(self.origin, time, |_| Default::default()).time;
-        // An explicit deadline may have passed during the commit. Expire the value just after the
-        // commit timestamp in that case, so that the writer can still read its result.
+        // An explicit deadline may have passed during the commit. In that case, expire the value
+        // just after the commit timestamp, so that the writer can still read what it wrote.
         let earliest = |ttl: Ttl| if ttl.deadline == TxClock::ZERO { time } else { time.next() };
         self.ttl.map(|ttl| ttl.end(written()).max(earliest(ttl)))
     }
 
-    /// The TTL of a version that was written at `time`, with its deadline filled in. Another
-    /// version with this TTL expires at the same time.
+    /// The TTL of a version that was written at `time`, with its deadline filled in. Any version
+    /// that is given the returned TTL expires at the same time as this one.
     pub fn absolute_ttl(&self, time: TxClock) -> Option<Ttl> {
         Some(Ttl { deadline: self.ends(time)?, ..self.ttl? })
     }
@@ -123,8 +123,8 @@ pub enum Expect {
     /// operation to add a key to a unique index.
     Reserved(Box<UniqueReservation>),
     /// Always satisfied. When attached to the first operation, it carries the digest of a request
-    /// whose operations may differ between retries. Only this digest then determines whether a
-    /// transaction with the same ID is a retry.
+    /// whose operations may differ between retries. In that case, the digest alone determines
+    /// whether a transaction with the same ID is a retry.
     StandsFor(u64),
     /// The row's latest version (value or tombstone) is at or after this timestamp. This
     /// precondition is added by the server.
@@ -140,8 +140,9 @@ impl Expect {
         version.map_or(Expect::Absent, |time| Expect::VersionIn(vec![time]))
     }
 
-    /// Whether the precondition holds for a row whose latest version has this `time` (zero: never
-    /// written) and is a value (`live`) or a tombstone.
+    /// Whether the precondition holds for a row. `time` is the timestamp of the row's latest
+    /// version, or zero if the row was never written. `live` is true if that version is a value
+    /// rather than a tombstone.
     pub fn holds(&self, time: TxClock, live: bool) -> bool {
         match self {
             Expect::Live => live,
@@ -337,8 +338,9 @@ impl TxId {
     }
 
     /// The time at which [`TxId::draw`] generated the ID, with millisecond precision. Returns
-    /// `None` if the ID does not appear to be server-generated, or dates from before 2020. For
-    /// other IDs of the same length, the false positive rate is one in half a million.
+    /// `None` if the ID does not appear to be server-generated, or dates from before 2020. An
+    /// arbitrary ID of the same length has one chance in half a million of being mistaken for a
+    /// server-generated one.
     pub fn drawn_at(&self) -> Option<TxClock> {
         const BEGINNING_OF_2020_MILLIS: u64 = 1_577_836_800_000;
         const END_OF_2099_MILLIS: u64 = 4_102_444_800_000;

@@ -62,9 +62,9 @@ pub struct Window {
 }
 
 impl Window {
-    /// Whether the scan is incremental, and therefore requires every version and tombstone after
-    /// `since` to be retained. A scan from timestamp zero has no such requirement: it returns
-    /// whatever is still stored.
+    /// Whether the scan is incremental, and therefore requires that all versions and tombstones
+    /// newer than `since` are still stored. A scan from timestamp zero has no such requirement: it
+    /// returns whatever remains.
     pub fn needs_all(&self) -> bool {
         matches!(self.pick, Pick::Between | Pick::Through | Pick::Incremental) && self.since != TxClock::ZERO
     }

@@ -329,7 +329,8 @@ pub fn position_at(place: Bytes) -> Result<u64, MachineError> {
     Ok(place.end())
 }
 
-/// Converts an applied state for a copy of the state machine that continues with an empty log.
+/// Converts an applied state for use by a copy of the state machine that will start with an empty
+/// log.
 ///
 /// # Errors
 ///

@@ -3,9 +3,9 @@
 //! clock. All randomness is derived from a single seed.
 //!
 //! The owner reports events: a message has arrived, a write is durable, [`Core::next_deadline`] has
-//! passed, a client proposes a command. It then carries out the effects that [`Core::next_effect`]
-//! returns, in order. Positions in the log are *ends*: the number of entries before them, counted
-//! from the first entry the log ever had.
+//! passed, or a client has proposed a command. It then carries out the effects that
+//! [`Core::next_effect`] returns, in order. Log positions are expressed as *ends*: a position is
+//! the number of entries that precede it, counting from the first entry ever written to the log.
 //!
 //! Messages may be lost, delayed or duplicated, and no sender waits for a particular response. A
 //! follower's response describes its current state, so it is valid regardless of which message
@@ -54,14 +54,15 @@ pub(crate) enum Message {
     /// `stamp`.
     AppendAccepted { term: u64, stamp: u64, end: u64, received: u64 },
     /// The entry before `at` is missing from the follower's log, or differs from the leader's, so
-    /// the leader should resend from `end`. A leader also sends this message, to make a follower
-    /// check for data loss; it then means that the follower had previously persisted every entry
-    /// before `at`.
+    /// the leader should resend from `end`. A leader can also send this message, to make a follower
+    /// check for data loss. In that direction, it means that the follower had previously persisted
+    /// every entry before `at`.
     AppendRejected { term: u64, at: u64, end: u64 },
     /// A candidate whose log ends with `last` requests a vote in `term`. If `pre` is set, this is a
     /// pre-vote.
     RequestVote { pre: bool, term: u64, last: Option<LogId>, transfer: bool },
-    /// The response to a request for the term `asked`, from a replica whose latest term is `term`.
+    /// The response to a vote request. `asked` is the term in the request, and `term` is the
+    /// responder's latest term.
     VoteResponse { pre: bool, term: u64, asked: u64, granted: bool },
     /// The leader, whose log ends with `last`, transfers leadership: the receiver starts an
     /// election immediately.
@@ -94,7 +95,7 @@ pub(crate) enum Effect {
         epoch: u64,
     },
     /// Append these entries to the log. When they are durable, call [`Core::written`] with `epoch`
-    /// and their end. If the log rejects them, call [`Core::not_written`].
+    /// and their end position. If the log rejects them, call [`Core::not_written`].
     Write {
         entries: Vec<LogEntry>,
         epoch: u64,
@@ -103,8 +104,8 @@ pub(crate) enum Effect {
         to: Member,
         message: Message,
     },
-    /// Stop: the leader's log contradicts entries that this replica knows to be committed. They may
-    /// be the only copy of acknowledged writes.
+    /// Stop: the leader's log contradicts entries that this replica knows to be committed. This
+    /// replica may hold the only copy of acknowledged writes.
     Diverged(String),
     /// Stop: this replica has lost entries that it had acknowledged, so its votes and responses
     /// cannot be trusted.
@@ -254,7 +255,8 @@ impl Core {
         self.ids.lineage(self.committed)
     }
 
-    /// Stops the replica if a snapshot with this lineage lacks entries that are committed here.
+    /// Stops the replica if a snapshot with this lineage lacks entries that this replica knows to
+    /// be committed.
     pub(crate) fn check_snapshot(&mut self, lineage: &Lineage) {
         if self.lineage().conflicts_with(lineage) {
             self.diverged(self.committed.min(lineage.end()) - 1);
@@ -330,7 +332,7 @@ impl Core {
         end < acknowledged
     }
 
-    /// Reports that the log is durable up to `end`, as written in `epoch`.
+    /// Reports that writes issued in `epoch` have made the log durable up to `end`.
     pub(crate) fn written(&mut self, epoch: u64, end: u64) {
         if epoch != self.epoch || end <= self.durable {
             return;

@@ -103,7 +103,7 @@ struct Inner<M: Machine> {
     inbound: Inbound,
     /// Passes received snapshots to the applier.
     received: mpsc::Sender<Received<M>>,
-    /// The reason that a committed entry is waiting for disk space, if any.
+    /// If a committed entry is waiting for disk space, the reason for the wait.
     full: Arc<watch::Sender<Option<String>>>,
     tasks: Mutex<Vec<JoinHandle<()>>>,
 }
@@ -116,8 +116,8 @@ impl<M: Machine> Drop for Inner<M> {
 }
 
 impl<M: Machine> Group<M> {
-    /// Opens the replica: recovers Raft's state and applies the entries that are known to be
-    /// committed after the state machine's applied position.
+    /// Opens the replica: recovers Raft's state and applies the entries that follow the state
+    /// machine's applied position and are known to be committed.
     ///
     /// Returns even if the group has no leader yet. A new replica waits until it is
     /// [initialised](Group::initialise) or a leader adds it.
@@ -326,7 +326,7 @@ impl<M: Machine> Group<M> {
         self.inner.engine.look(|core| core.effective().membership.nodes().len())
     }
 
-    /// The reason that a committed entry is waiting for space in the state machine, if any. The
+    /// If a committed entry is waiting for space in the state machine, returns the reason. The
     /// receiver can be used to wait for changes.
     pub fn waits_for_room(&self) -> watch::Receiver<Option<String>> {
         self.inner.full.subscribe()

@@ -1,6 +1,6 @@
 //! Multi-Raft: the Raft consensus algorithm for many groups in one process.
 //!
-//! A [`Group`] is one replica: it keeps a log, has a [`Machine`] apply committed entries, and
+//! A [`Group`] is one replica: it keeps a log, applies committed entries to a [`Machine`], and
 //! exchanges messages with the other replicas through [`Peers`]. The crate has three layers, from
 //! the bottom up:
 //!

@@ -141,9 +141,9 @@ pub trait View: Send + Sync + 'static {
         0
     }
 
-    /// Returns the chunk that begins at `from` (empty for the first), of about `bytes_max` bytes at
-    /// most, and the start position of the next chunk. `None` after the last. The call may block,
-    /// so callers use a thread on which blocking is allowed.
+    /// Returns the chunk that begins at `from`, and the start position of the next chunk, or `None`
+    /// if no chunks remain. `from` is empty for the first chunk, and `bytes_max` is an approximate
+    /// size limit. The call may block, so callers use a thread on which blocking is allowed.
     ///
     /// # Errors
     ///

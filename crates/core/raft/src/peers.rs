@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use skein_model::{HostId, RaftGroupId, StoreId};
 use tokio::time::Instant;
 
-/// The address of a replica. A store may hold several replicas of a group one after the other, but
+/// The address of a replica. A store may hold several replicas of a group over its lifetime, but
 /// only one at a time. [`ReplicaId`](skein_model::ReplicaId) distinguishes them.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct ReplicaAddr {
@@ -45,12 +45,12 @@ pub enum MessageOrder {
 /// Sends messages to the group's replica on another host, where they are passed to
 /// `handle_message`, `handle_request` or `handle_fetch`.
 pub trait Peers: Send + Sync + 'static {
-    /// Sends a message to the replica of `group` on the host, which must have this store. The
-    /// message may be lost; the sender retransmits as necessary. This method must neither block nor
-    /// call back into the group, because the caller holds locks.
+    /// Sends a message to the replica of `group` at `to`. Both the host and the store must match.
+    /// The message may be lost; the sender retransmits as necessary. This method must neither block
+    /// nor call back into the group, because the caller holds locks.
     fn send(&self, to: ReplicaAddr, group: RaftGroupId, body: Bytes, order: MessageOrder);
 
-    /// Sends a request to the replica of `group` on the host, which must have this store.
+    /// Sends a request to the replica of `group` at `to`. Both the host and the store must match.
     fn call(
         &self,
         to: ReplicaAddr,

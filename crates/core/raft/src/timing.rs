@@ -7,8 +7,8 @@ use std::time::Duration;
 pub struct Timing {
     /// The interval between the heartbeats of an idle leader.
     pub heartbeat: Duration,
-    /// How long a follower that has received a message from its leader will not vote for another
-    /// replica. The leader may rely on this time minus `lease_margin`.
+    /// How long a follower refuses to vote for another replica after receiving a message from its
+    /// leader. The leader may rely on this period minus `lease_margin`.
     pub lease: Duration,
     /// The safety margin subtracted from the leader's lease. It covers clock drift between the
     /// leader and a follower during one lease period.

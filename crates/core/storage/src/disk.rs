@@ -41,8 +41,8 @@ pub trait Disk: Send + Sync + 'static {
     fn describe(&self, name: &str) -> String;
 }
 
-/// One open file. Writes may be reordered and lost until a later [`DiskFile::sync_data`] has
-/// returned.
+/// An open file. Until a subsequent [`DiskFile::sync_data`] returns, writes may be reordered or
+/// lost.
 pub trait DiskFile: Send + Sync {
     /// The file's length in bytes.
     fn len(&self) -> io::Result<u64>;

@@ -37,8 +37,8 @@ pub enum DrivesError {
         /// The operating system's error.
         source: io::Error,
     },
-    /// There is no staged store to promote: none was created since startup, or it was already
-    /// promoted or removed.
+    /// There is no staged store to promote: none has been created since startup, or it has already
+    /// been promoted or removed.
     #[error("group {group} has no staged store to promote; stage one first")]
     NotStaged {
         /// The group.
@@ -71,9 +71,9 @@ pub enum ReplicaRecord {
 
 /// The storage of a peer. All methods may block.
 ///
-/// A group has at most one current and one staged store. Handles stay usable after their store was
-/// superseded or removed, so that readers can finish. The files are deleted when the last handle,
-/// and the last view of the store, is dropped.
+/// A group has at most one current and one staged store. Handles stay usable after their store has
+/// been superseded or removed, so that readers can finish. The store's files are deleted once all
+/// its handles and views have been dropped.
 pub trait Drives: Send + Sync + 'static {
     /// The disk that holds the log.
     fn log_disk(&self) -> Arc<dyn Disk>;
@@ -104,7 +104,7 @@ pub trait Drives: Send + Sync + 'static {
     /// never been a replica, or if it was created by a version that did not record IDs.
     fn replica_record(&self, group: RaftGroupId) -> Result<Option<ReplicaRecord>, DrivesError>;
 
-    /// Records the ID of a new replica; durable on return. There may be a store already.
+    /// Durably records the ID of a new replica. The group may already have a store.
     fn record_replica(&self, group: RaftGroupId, replica_id: ReplicaId) -> Result<(), DrivesError>;
 
     /// Records that the replica is removed; durable on return. The record is permanent and survives

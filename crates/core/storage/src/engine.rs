@@ -4,7 +4,7 @@
 //! An [`Engine`] never syncs on the write path, because its contents are derived from the durable
 //! log. After a crash it reverts to some [`Engine::durable_position`], and the owner of the log
 //! replays the rest. [`LsmEngine`] keeps the keyspaces in LSM trees on disk. [`MemEngine`] keeps
-//! them in memory and can be crashed, filled up and made to fail.
+//! them in memory and can simulate crashes, a full drive and other failures.
 
 mod lsm;
 mod mem;
@@ -96,7 +96,7 @@ impl WriteBatch {
         WriteBatch::default()
     }
 
-    /// Puts `value` under `key`, which must not be empty and is at most 65,535 bytes.
+    /// Stores `value` under `key`. The key must be between 1 and 65,535 bytes long.
     pub fn push(&mut self, keyspace: Keyspace, key: Bytes, value: Bytes) {
         self.bytes += (key.len() + value.len()) as u64;
         self.entries[keyspace.slot()].push((key, Some(value)));
@@ -154,8 +154,8 @@ pub trait Engine: Send + Sync + 'static {
         None
     }
 
-    /// Returns the newest value of a key, which may not be visible to views yet. A value that is
-    /// eligible under the drop rule may still be returned, even after a compaction has dropped it.
+    /// Returns the newest value of a key, which may not be visible to views yet. A value that
+    /// matches the drop rule may still be returned, even after a compaction has dropped it.
     fn get(&self, keyspace: Keyspace, key: &[u8]) -> Result<Option<Bytes>, EngineError>;
 
     /// Whether a short range read through a view currently costs about as much as a few point
@@ -249,8 +249,8 @@ pub struct FileSpan {
     pub bytes: u64,
 }
 
-/// A bulk load in progress. There must be no other writes meanwhile. After a load that failed or
-/// was dropped unfinished, the engine can only be deleted.
+/// A bulk load in progress. No other writes are allowed during the load. If the load fails or is
+/// dropped before it finishes, the engine is unusable and must be deleted.
 pub trait Load: Send {
     /// Adds entries. Their keys must strictly increase, even across consecutive calls for one
     /// keyspace. May block while earlier entries are being written.

@@ -206,9 +206,9 @@ impl Log {
         open::open(disk, options)
     }
 
-    /// Like [`Log::open`], but starts no threads. The owner runs the same code by calling the
-    /// [`ManualDriver`]. Intended for simulations, where a seed determines the order of events. An
-    /// append that needs a new segment immediately prepares the segment inline.
+    /// Like [`Log::open`], but starts no threads. The owner does the threads' work by calling the
+    /// [`ManualDriver`]. Intended for simulations, where a seed determines the order of events. If
+    /// an append cannot proceed without a new segment, it prepares the segment inline.
     pub fn open_with_manual_driver(
         disk: Arc<dyn Disk>,
         options: LogOptions,
@@ -330,12 +330,12 @@ impl GroupLog {
         Ok(reservation)
     }
 
-    /// Appends entries with consecutive indexes (any but `u64::MAX`), which follow the last entry.
-    /// [`GroupLog::read`] sees them immediately. `done` is called when they are durable, or have
-    /// failed.
+    /// Appends entries to the log. Their indexes must continue consecutively from the last entry
+    /// and must not include `u64::MAX`. [`GroupLog::read`] sees the entries immediately. `done` is
+    /// called when they are durable or the write has failed.
     ///
-    /// On an error nothing was queued and `done` is dropped without being called. May block while a
-    /// segment is being prepared, unless [`GroupLog::reserve`] was called before.
+    /// On error, nothing is queued and `done` is dropped without being called. May block while a
+    /// segment is being prepared, unless [`GroupLog::reserve`] was called first.
     pub fn append(&self, entries: Vec<(u64, Bytes)>, done: Done) -> Result<(), LogError> {
         let max = self.handle.shared.options.record_bytes_max();
         for (_, payload) in &entries {

@@ -203,8 +203,8 @@ struct Inner {
     has_states: AtomicBool,
     /// The tables whose state is newer in `meta` than in the engine.
     unwritten_states: Mutex<BTreeSet<TableId>>,
-    /// For each table, the floor (the latest truncation that the horizon has passed) at which
-    /// [`Rows::delete_dead_files`] last examined it.
+    /// Each table's floor at the time that [`Rows::delete_dead_files`] last examined the table. The
+    /// floor is the latest truncation that the horizon has passed.
     examined_floors: Mutex<BTreeMap<TableId, TxClock>>,
     /// The hidden tables that have had chunks since the store was opened.
     chunks_tables: Mutex<BTreeSet<TableId>>,
@@ -446,7 +446,7 @@ impl Rows {
         lock(&self.inner.chunks_tables).clone()
     }
 
-    /// Records that a row is written to a table.
+    /// Records that a row is being written to a table.
     fn note_table(&self, table: TableId) {
         if table.owner_of_chunks().is_some() {
             lock(&self.inner.chunks_tables).insert(table);

@@ -142,7 +142,7 @@ pub type Chunks<E> = BoxStream<'static, Result<Bytes, E>>;
 pub enum Revocation {
     /// A host ID, regardless of the certificate.
     Host(HostId),
-    /// A certificate's key, regardless of the host ID.
+    /// Revokes a certificate's key, whichever host ID it is used with.
     Key(PeerKey),
 }
 
@@ -158,14 +158,15 @@ pub trait Handler: Send + Sync + 'static {
         false
     }
 
-    /// The revocation list that this peer serves to peers that may have missed a revocation.
+    /// The revocation list that this peer serves to other peers, in case they have missed a
+    /// revocation.
     fn revocations(&self) -> Vec<Revocation> {
         Vec::new()
     }
 
     /// The peers to ask for their [revocation lists](Handler::revocations), each as `host:port` or
-    /// as an SRV name. With TLS, the transport asks them before it admits its first peer, and again
-    /// after it has lost all connections or was suspended.
+    /// as an SRV name. With TLS, the transport queries them before admitting its first peer, and
+    /// again after losing all connections or being suspended.
     fn revocation_sources(&self) -> BoxFuture<'static, Vec<String>> {
         Box::pin(std::future::ready(Vec::new()))
     }

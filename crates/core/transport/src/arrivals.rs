@@ -258,8 +258,9 @@ impl Arrivals {
         let (conn, handler) = (self.conn.clone(), self.handler.clone());
         let (bytes, peer) = (body.len(), conn.peer.clone());
         self.board.metrics.served.increment(1);
-        // Call the handler before taking the lock, because it may call back. Spawn the task under
-        // the lock; otherwise it could respond before the call is registered.
+        // Call the handler before taking the lock, because the handler may call back into the
+        // transport. Spawn the task under the lock, so that it cannot respond before the call is
+        // registered.
         let done = match kind {
             CallKind::OneWay { .. } => true,
             CallKind::Request { service, deadline } => {

@@ -153,7 +153,8 @@ struct Open {
     asked: Asked,
     ticket: Ticket,
     arrivals: mpsc::UnboundedReceiver<Arrival>,
-    /// Bytes that were read and not yet returned as credit.
+    /// The number of bytes that have been read but not yet returned to the sender as flow-control
+    /// credit.
     taken: i64,
     window: i64,
 }
@@ -211,7 +212,8 @@ async fn ask(board: Arc<Connections>, from: HostId, service: u8, body: Bytes) ->
 }
 
 impl Open {
-    /// Returns credit for the items read, in steps of a quarter of the window.
+    /// Grants the sender credit for the items that have been read, a quarter of the window at a
+    /// time.
     fn took(&mut self, bytes: usize) {
         self.taken += bytes as i64 + ITEM_COST;
         if self.window / 4 <= self.taken {

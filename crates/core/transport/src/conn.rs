@@ -299,9 +299,9 @@ impl Conn {
                 out = BytesMut::new();
             }
             self.wake.notified().await;
-            // Wake-ups come in groups: an applied entry completes dozens of requests, each in its
-            // own task. Yielding lets the other ready tasks run first, so that their responses
-            // share one write and one wake-up of the other end.
+            // Wake-ups come in bursts: an applied entry completes dozens of requests, each in its
+            // own task. Yielding lets the other ready tasks run first, so that their responses go
+            // out in one write and wake the other end only once.
             tokio::task::yield_now().await;
         }
     }

@@ -1,5 +1,5 @@
 //! The connection pool: the connected peers, the known addresses, and the connections being opened.
-//! One lock guards all of it. It is never held while the owner's code runs.
+//! A single lock guards all this state, and is never held while the owner's code runs.
 
 use crate::api::{Handler, PeerInfo, Unreachable};
 use crate::conn::{Conn, End};
@@ -104,7 +104,8 @@ impl Peer {
         self.conns.iter().rev().find(|conn| conn.takes())
     }
 
-    /// Sends or holds an ordered message, in order. Returns `Ok(false)` if the queue is full.
+    /// Sends an ordered message, or holds it back if that is necessary to preserve ordering.
+    /// Returns `Ok(false)` if the queue is full.
     fn send_ordered(&mut self, bytes: Bytes, bytes_max: usize) -> Result<bool, Ended> {
         if let Some(held) = &mut self.held {
             if bytes_max < held.bytes + bytes.len() {
@@ -267,8 +268,8 @@ impl Connections {
         Err((Reason::Duplicate, text))
     }
 
-    /// Registers a connection after its handshake. If there are two to the same peer, one of them
-    /// is retired. The handler is notified if the peer is new.
+    /// Registers a connection after its handshake. If there are now two connections to the same
+    /// peer, one of them is retired. The handler is notified if the peer is new.
     pub(crate) fn register(&self, conn: &Arc<Conn>) -> Result<(), (Reason, String)> {
         let _announce = locked(&self.announce);
         self.room_for(conn.peer.identity.host, conn.incarnation)?;
@@ -370,8 +371,8 @@ impl Connections {
         conn.with(|queues| queues.retire());
     }
 
-    /// The other end will start no new calls or messages on the connection. If there is another
-    /// connection, later ordered messages use it, in order.
+    /// Called when the other end will start no new calls or messages on the connection. Later
+    /// ordered messages switch to another connection, if there is one, without being reordered.
     pub(crate) fn stepped_back(&self, conn: &Arc<Conn>) {
         if let Some(peer) = self.state().peers.get_mut(&conn.peer.identity.host)
             && peer.current().is_some()

@@ -1,6 +1,6 @@
-//! The connection handshake: both ends identify themselves and check each other before they
-//! exchange anything else, with challenge-response authentication if they use a shared secret
-//! without TLS.
+//! The connection handshake. Both ends identify themselves and verify each other before exchanging
+//! anything else. If they use a shared secret without TLS, the handshake includes
+//! challenge-response authentication.
 //!
 //! The connector sends its hello first. The listener responds with its own hello or with a
 //! rejection. The connector confirms with its first bytes.
@@ -133,8 +133,8 @@ impl Greeted {
         ))
     }
 
-    /// Rejects a connection that the other end already considers open. The rejection may not
-    /// arrive.
+    /// Rejects a connection that the other end already considers open. Delivery of the rejection is
+    /// not guaranteed.
     pub(crate) async fn refuse_late(&mut self, reason: Reason, text: &str, patience: Duration) {
         let mut bytes = BytesMut::new();
         Frame::Refusal { reason, text }.encode(&mut bytes, self.chain.is_empty());
@@ -393,7 +393,7 @@ async fn refuse_for_secret(board: &Connections, io: &mut Box<dyn Io>, why: &str)
     Refused::us(Reason::Secret, text)
 }
 
-/// Rejects the connection and closes it. The rejection may not arrive.
+/// Rejects the connection and closes it. Delivery of the rejection is not guaranteed.
 pub(crate) async fn refuse(io: &mut Box<dyn Io>, reason: Reason, text: &str, patience: Duration) {
     let bytes = Greeting::Refusal { reason, text: text.to_owned() }.encode();
     write_and_close(io, &bytes, patience).await;
@@ -567,7 +567,7 @@ fn check(
     }
 }
 
-/// A stream that first returns a byte which was already read from it.
+/// A stream wrapper that replays one previously consumed byte before the rest of the stream.
 struct Prefixed {
     first: Option<u8>,
     io: Box<dyn Io>,

@@ -337,7 +337,7 @@ pub fn fuzz(data: &[u8]) {
         let Ok(head) = Head::decode(head) else { return };
         let Some((body, rest)) = rest.split_at_checked(head.body_bytes) else { return };
         stream = rest;
-        // The fuzzer cannot guess checksums, so the body is also decoded with the correct one.
+        // The fuzzer cannot guess checksums, so also decode the body with the correct checksum.
         let right = Head { checksum: checksum(head.kind, body), ..head };
         for head in [head, right] {
             if let Ok(greeting) = Greeting::decode(head, body) {

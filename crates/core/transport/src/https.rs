@@ -99,8 +99,8 @@ impl Https {
         Ok(Https(Arc::new(RwLock::new(Shown { acceptor, own, validity, clients }))))
     }
 
-    /// Replaces the server's certificate. Rejects a certificate that is outside its validity
-    /// period, or that does not cover `host` although the current certificate does.
+    /// Replaces the server's certificate. Rejects the new certificate if it is outside its validity
+    /// period, or if the current certificate covers `host` and the new one does not.
     pub fn replace(&self, other: Https, host: &str, now: SystemTime) -> Result<(), TlsError> {
         other.check_date(now)?;
         if self.names(host) && !other.names(host) {

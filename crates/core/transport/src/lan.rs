@@ -1,8 +1,8 @@
 //! Peer discovery on the local network by UDP multicast.
 //!
 //! A peer sends a request to a multicast group on each interface. The other peers respond by
-//! unicast. A response only names an address: the handshake decides whether the peers accept each
-//! other.
+//! unicast. A response only provides an address; the handshake determines whether the peers accept
+//! each other.
 
 mod packet;
 
@@ -171,9 +171,9 @@ impl Lan {
         Ok(found)
     }
 
-    /// Responds to requests, and never returns. A response contains the local address on the route
-    /// to the requesting peer. It contains `advertised()` instead if that address is unusable, or
-    /// if `is_fixed` is set.
+    /// Responds to requests, and never returns. A response normally contains the local address used
+    /// to reach the requesting peer. If that address is unusable or `is_fixed` is set, the response
+    /// contains `advertised()` instead.
     pub async fn answer(&self, advertised: impl Fn() -> SocketAddr + Sync, is_fixed: bool) {
         let address = |toward: IpAddr| {
             let listen = self.listen.ip();

@@ -25,7 +25,7 @@ pub struct MemoryNetwork {
     plug: u64,
 }
 
-/// The listener's end of a connection, and the address of the connector.
+/// The listener's end of a connection, and the address of the connecting end.
 type Arrived = (Box<dyn Io>, SocketAddr);
 
 /// A listener, and the ID of the network handle that created it.
@@ -70,8 +70,8 @@ impl MemoryNetwork {
         state.wake();
     }
 
-    /// Breaks all connections that were made to this address, as if one end had crashed. New
-    /// connections work.
+    /// Breaks all existing connections to this address, as if one end had crashed. New connections
+    /// are unaffected.
     pub fn cut(&self, addr: SocketAddr) {
         let mut state = self.state();
         state.cuts += 1;

@@ -66,8 +66,8 @@ impl Options {
     }
 }
 
-/// Limits on the memory that peers can make this process use. They count the bytes of message
-/// bodies, without the overhead of frames and tables.
+/// Limits on the memory that peers can make this process use. Only message bodies count towards the
+/// limits; the overhead of frames and tables does not.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Limits {
     /// The maximum size of a request body, response body or stream chunk; 64 KiB to 1 GiB.

@@ -1,5 +1,5 @@
-//! Rejected connections: the reasons, their metrics and their log messages. Rejected peers retry,
-//! so each kind is logged at most once a minute.
+//! Reasons, metrics and log messages for rejected connections. Rejected peers retry, so each kind
+//! of rejection is logged at most once a minute.
 
 use skein_model::locked;
 use std::collections::BTreeMap;
@@ -82,7 +82,7 @@ pub(crate) enum By {
 
 const LOG_AT_MOST_EVERY: Duration = Duration::from_secs(60);
 
-/// Reports from other peers that they are connected to another process with this host's ID.
+/// Records that other peers have reported being connected to another process with this host's ID.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DuplicateHost {
     /// The time of the first report.
@@ -106,7 +106,7 @@ pub(crate) struct Refusals {
 
 #[derive(Default)]
 struct Outside {
-    /// The message from the last peer that did not admit this peer.
+    /// The message from the most recent peer to deny this peer admission.
     unwanted: Option<String>,
     duplicate_host: Option<DuplicateHost>,
 }

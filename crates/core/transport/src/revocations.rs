@@ -33,7 +33,8 @@ pub(crate) struct RevocationLists {
     by_source: watch::Sender<BTreeMap<HostId, List>>,
     /// When the last round of requests ended. Locked while a round is in progress.
     fetched: Mutex<Option<Instant>>,
-    /// When [`watch_for_pauses`] last ran. After a pause, it fetches the lists before the update.
+    /// When [`watch_for_pauses`] last ran. After a pause, that task fetches the lists before
+    /// updating this value.
     awake: watch::Sender<Instant>,
 }
 
@@ -44,7 +45,8 @@ impl Default for RevocationLists {
     }
 }
 
-/// Fetches the lists whenever the process has been suspended, until the transport stops.
+/// Fetches the lists each time the process resumes after being suspended. Runs until the transport
+/// stops.
 pub(crate) async fn watch_for_pauses(board: Arc<Connections>) {
     while !*board.stopped.borrow() {
         sleep(PAUSE / 4).await;
@@ -59,7 +61,7 @@ impl Connections {
     /// Returns a host whose revocation list contains the peer. If the process was suspended, waits
     /// for new lists first. Lists from hosts that the handler knows to be revoked are ignored.
     pub(crate) async fn revoked_according_to(&self, peer: &PeerInfo) -> Option<HostId> {
-        // Skip the check without TLS, because a revoked host could simply claim another ID.
+        // If TLS is disabled, skip the check, because a revoked host could simply claim another ID.
         self.options.tls.as_ref()?;
         let RevocationLists { by_source, awake, .. } = &self.revocations;
         if PAUSE < awake.borrow().elapsed() {
@@ -89,8 +91,8 @@ impl Connections {
         let fetches: Vec<_> = sources.iter().map(|name| self.fetch_lists(name, deadline)).collect();
         let lists = join_all(fetches).await.into_iter().flatten().map(|list| (list.0.identity.host, list));
         self.revocations.by_source.send_modify(|known| known.extend(lists));
-        // Cap the time, so that the lists do not count as fresh if the process was suspended during
-        // the requests.
+        // Cap the timestamp at the deadline, so that the lists do not count as fresh if the process
+        // was suspended during the requests.
         *fetched = Some(Instant::now().min(deadline));
     }
 

@@ -149,7 +149,8 @@ pub(crate) struct SendQueues {
 pub(crate) struct Retiring {
     /// This end starts no new calls or messages.
     pub(crate) wanted: bool,
-    /// This end has sent `Retire`, after everything that it had started.
+    /// This end has sent `Retire`, which follows all the requests and messages that it had already
+    /// queued.
     pub(crate) said: bool,
     /// The other end has sent `Retire`.
     pub(crate) heard: bool,
@@ -172,8 +173,8 @@ impl SendQueues {
         self.retiring.wanted = true;
     }
 
-    /// The other end starts no new calls or messages, and all of its ordered messages have been
-    /// received.
+    /// Records that the other end will start no new calls or messages, and that all of its ordered
+    /// messages have been received.
     pub(crate) fn heard_retire(&mut self) {
         self.retiring.heard = true;
         self.retiring.wanted = true;
@@ -288,7 +289,7 @@ impl SendQueues {
     pub(crate) fn deliver(&mut self, id: u64, item: Bytes) {
         self.activity += 1;
         if let Some(Call { waiter: Waiter::Stream { arrivals, .. }, .. }) = self.calls.get(&id) {
-            // If the reader has been dropped, it cancels the call itself.
+            // If the reader has been dropped, the reader is responsible for cancelling the call.
             let _ = arrivals.send(Arrival::Item(item));
         }
     }
@@ -319,8 +320,8 @@ impl SendQueues {
         true
     }
 
-    /// The caller has cancelled a call: stops its handler and drops the unsent part of the
-    /// response.
+    /// Handles cancellation by the caller: stops the call's handler and drops the unsent part of
+    /// the response.
     pub(crate) fn cancel(&mut self, id: u64) {
         self.forget(id, |serving| serving.abort.abort());
         let mut unsent = 0;

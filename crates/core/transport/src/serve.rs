@@ -96,9 +96,10 @@ pub(crate) async fn request(conn: Arc<Conn>, id: u64, answer: BoxFuture<'static,
 pub(crate) async fn stream(conn: Arc<Conn>, id: u64, mut chunks: Chunks<Failure>) {
     let _broken = Broken { conn: &conn, id };
     // Bytes passed to the connection since the last confirmed write. Credit alone is not a
-    // sufficient limit, because a caller may grant any credit and read nothing.
+    // sufficient limit, because a caller could grant any amount of credit and then read nothing.
     let mut unwritten = 0;
-    // Signals that the last small chunk is written, if the stream did not wait for it.
+    // The write confirmation for the most recent small chunk, if the stream has not yet waited for
+    // it.
     let mut last_small: Option<oneshot::Receiver<()>> = None;
     loop {
         loop {

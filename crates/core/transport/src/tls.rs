@@ -1,5 +1,5 @@
-//! Mutual TLS between peers: both ends present a certificate that the cell's CA signed and that
-//! names their host.
+//! Mutual TLS between peers: each end presents a certificate that is signed by the cell's CA and
+//! identifies its host.
 //!
 //! The TLS handshake checks only the chain. It cannot check the name, because the connector often
 //! does not know yet which host is at an address. The peer's host ID is in the greeting that
@@ -19,8 +19,8 @@ use std::sync::{Arc, RwLock};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
-/// The certificate of this peer and the CAs that it trusts. Clones share them, and they can be
-/// replaced while peers are connected.
+/// This peer's certificate and trusted CAs. Both are shared between clones and can be replaced
+/// while peers are connected.
 #[derive(Clone)]
 pub struct Tls(Arc<RwLock<Parts>>);
 
@@ -73,7 +73,7 @@ pub enum TlsError {
     },
 }
 
-/// The DNS name that a host's certificate must contain, among the subject alternative names.
+/// The DNS name that a host's certificate must list as a subject alternative name.
 pub fn host_name(host: HostId) -> String {
     format!("host-{:016x}.skein", host.0)
 }

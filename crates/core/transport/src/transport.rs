@@ -154,8 +154,8 @@ impl Transport {
     }
 
     /// Sends a request to a host, opening a connection if necessary. Dropping the future cancels
-    /// the request: it is discarded if still unsent, and otherwise the peer drops its handler's
-    /// future.
+    /// the request. An unsent request is discarded; if the request has already been sent, the
+    /// remote peer drops its handler's future.
     ///
     /// [`CallError::NotSent`] means that the peer's handler has not received the request and never
     /// will. After [`CallError::NoResponse`] it may have received it, or may still do so.
@@ -169,9 +169,9 @@ impl Transport {
         call::request(self.shared.board.clone(), to, service, body, deadline)
     }
 
-    /// Requests a stream from a host. Nothing happens before the first poll. The callee is at most
-    /// [`Limits::stream_window_bytes`](crate::Limits) and one chunk ahead of the reader. The stream
-    /// ends after the first error. Dropping it cancels it.
+    /// Requests a stream from a host. Nothing happens before the first poll. The callee can run
+    /// ahead of the reader by at most [`Limits::stream_window_bytes`](crate::Limits) plus one
+    /// chunk. The stream ends after the first error, and is cancelled when dropped.
     pub fn stream(&self, from: HostId, service: u8, body: Bytes) -> Chunks<CallError> {
         call::stream(self.shared.board.clone(), from, service, body)
     }
@@ -222,7 +222,7 @@ impl Transport {
         let _ = timeout(grace, emptied).await;
         board.stop();
         // Wait for the address to be released, so that the owner can restart immediately. The
-        // channel signals this by closing, which returns an error.
+        // channel closes at that point, so the error from `changed` is expected.
         let _ = self.shared.listening.clone().changed().await;
     }
 }

@@ -20,7 +20,8 @@ use tokio::time::Instant;
 
 /// The maximum size of a token request body, in bytes.
 const TOKEN_BYTES_MAX: usize = 64 << 10;
-/// How long a request that changes users waits for unreachable peers to receive the change.
+/// How long a request that modifies user accounts waits for unreachable peers to receive the
+/// change.
 const SEEN_WITHIN: Duration = Duration::from_secs(3);
 
 /// Handles GET: returns the access list.

@@ -164,7 +164,7 @@ impl Balancer {
         Ok(balancing.next.map(|next| Duration::from_micros(next.saturating_sub(now.0))))
     }
 
-    /// Rebalances once. Returns a description of the change, or the reason for making none.
+    /// Rebalances once. Returns a description of the change, or the reason why nothing was changed.
     async fn balance(&self, schedule: BalanceSchedule) -> Result<String, String> {
         let nothing = |why: &dyn std::fmt::Display| format!("nothing was moved, because {why}");
         self.cell.refresh(step_deadline()).await.map_err(|error| nothing(&error))?;

@@ -14,8 +14,8 @@ use tokio::time::Instant;
 /// The desired definition of a table.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct TableSpec {
-    /// The table ID. `None` keeps the existing table's ID, or allocates an ID that no table has
-    /// ever used and that has no rows.
+    /// The table ID. With `None`, an existing table keeps its ID, and a new table is allocated an
+    /// ID that has never been assigned and has no rows stored under it.
     pub id: Option<TableId>,
     /// The table's new name.
     pub name: Option<String>,
@@ -51,8 +51,8 @@ impl Tables {
     ///
     /// # Errors
     ///
-    /// An error means that nothing was changed, except for [`CatalogError::Unknown`], after which
-    /// the outcome is unknown.
+    /// An error means that nothing was changed. The exception is [`CatalogError::Unknown`], which
+    /// means that the outcome is unknown.
     pub fn put_table<'a>(
         &'a self,
         name: &'a str,

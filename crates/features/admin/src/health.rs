@@ -58,8 +58,8 @@ pub(crate) fn metrics(view: &View<'_>) -> HttpResult {
     Ok(whole("text/plain; version=0.0.4; charset=utf-8", all_metrics(view, &view.cell()?)))
 }
 
-/// Renders all metrics for this process. Node attributes are appended separately, because they
-/// expire and the registry cannot remove metrics.
+/// Renders all metrics for this process. Node attributes are appended separately, because they can
+/// expire, whereas metrics cannot be removed from the registry.
 fn all_metrics(view: &View<'_>, cell: &Cell) -> String {
     let mut text = view.registered_metrics();
     let quoted = |text: &str| format!("\"{}\"", text.replace('\\', "\\\\").replace('"', "\\\""));

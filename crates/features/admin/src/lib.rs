@@ -37,7 +37,7 @@ use skein_cell::{Cell, Service};
 use skein_server::Extensions;
 
 /// Adds the routes to a server, and starts the jobs that record metrics and balance the atlas.
-/// `/admin/log` shows the lines in `log`.
+/// `/admin/log` serves the lines buffered in `log`.
 pub fn install(cell: &Cell, server: &mut Extensions, log: RecentLog) {
     let (history, rescheduled) = (monitor::SharedHistory::default(), balancer::Rescheduled::default());
     cell.start_job(balancer::BalanceAtlas::new(rescheduled.clone()));

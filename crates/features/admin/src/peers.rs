@@ -10,7 +10,7 @@ use skein_server::http::params::{flag, parameter, parameters};
 use skein_server::http::problem::{HttpResult, Kind, Problem};
 use skein_server::http::reply::{JSON, whole};
 
-/// Makes a peer transfer its leaderships, or allows it to lead again. Returns immediately;
+/// Makes a peer hand over all its leader roles, or allows it to lead again. Returns immediately;
 /// `/admin/status` shows the progress.
 pub(crate) async fn drain(view: &View<'_>, query: Option<&str>, on: bool) -> HttpResult {
     // The dispatcher has already rejected unknown parameters, so a typo such as `hots=0xB` cannot

@@ -15,8 +15,8 @@ const LINES_MAX: usize = 1000;
 const TEXT_BYTES_MAX: usize = 1000;
 /// The tracing target for log lines that contain user names and keys.
 const AUDIT: &str = "audit";
-/// The log field that holds the text of a response, which is intended for one user and may contain
-/// keys. It is shown only to users who may read audit lines.
+/// The log field that holds the text of a response. That text is intended for one user and may
+/// contain keys, so the field is shown only to users who are permitted to read audit lines.
 const PRIVATE_FIELD: &str = "detail";
 
 /// One line of the log.

@@ -1,8 +1,8 @@
 //! Request forwarding for `?host=`: any peer can accept a peer-specific request and proxy it to the
 //! target peer.
 //!
-//! The receiving peer checks the client's permissions, and hides what the client may not see. It
-//! then runs the request locally, or forwards it as JSON.
+//! The receiving peer checks the client's permissions, and hides anything that the client is not
+//! permitted to see. It then runs the request locally, or forwards it as JSON.
 
 use crate::recent_log::RecentLog;
 use crate::{drives, monitor};

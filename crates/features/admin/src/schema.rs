@@ -83,8 +83,8 @@ pub(crate) async fn put(
     }
 }
 
-/// Rejects a schema that omits a non-empty table. Returns the version of the schema with which it
-/// was compared.
+/// Rejects a new schema that omits a non-empty table. Returns the version of the existing schema
+/// used for the comparison.
 async fn check_names(view: &View<'_>, next: &Schema, deadline: Instant) -> HttpResult<u64> {
     let (present, version) = schema_and_version(view);
     let kept: HashSet<TableId> = next.tables().map(|(_, table)| table.id).collect();

@@ -147,7 +147,7 @@ pub(crate) async fn drop(view: &View<'_>, table: &str, query: Option<&str>) -> H
     })
 }
 
-/// Deletes all rows atomically and, with the `now` parameter, their history.
+/// Deletes all rows atomically. If the `now` parameter is set, also deletes their history.
 pub(crate) async fn empty(view: &View<'_>, table: &str, query: Option<&str>) -> HttpResult {
     let now = flag("now", parameter(query, "now"))?;
     let id = table_names::newest_id(view, table).await?;

@@ -20,8 +20,9 @@ const QUICKLY: Duration = Duration::from_secs(1);
 /// The time limit for counting the rows of all tables, when a count is requested.
 const COUNT_FOR: Duration = Duration::from_secs(30);
 
-/// Lists the schema's tables, dropped tables, and unnamed tables with rows on this peer, or just
-/// the table `only`. Row counting has a short time limit, which the `count` parameter extends.
+/// Lists the schema's tables, dropped tables, and unnamed tables with rows on this peer. If `only`
+/// is set, lists just that table. Row counting has a short time limit, which the `count` parameter
+/// extends.
 pub(crate) async fn list(view: &View<'_>, only: Option<TableId>, query: Option<&str>) -> HttpResult {
     let insists = flag("count", parameter(query, "count"))?;
     let schema = view.schema();

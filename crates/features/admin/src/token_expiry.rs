@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 const PERIOD: Duration = Duration::from_secs(1);
-/// A token whose TTL is at most this long is treated as a session token (such as the console's),
+/// A token with a TTL no longer than this is treated as a session token (such as the console's),
 /// provided that its user has another token that expires later.
 const SESSION_MAX: Duration = Duration::from_secs(86_400);
 

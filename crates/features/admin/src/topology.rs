@@ -17,8 +17,8 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// How long this peer waits for the leaders of other cohorts. After that, it uses their last known
-/// state.
+/// How long this peer waits for the leaders of other cohorts before falling back to their last
+/// known state.
 const PATIENCE: Duration = Duration::from_millis(500);
 /// The maximum age of cached leader responses. Requests are frequent, and leaders seldom change.
 const AGE_MAX: Duration = Duration::from_millis(500);

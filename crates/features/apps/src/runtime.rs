@@ -107,7 +107,8 @@ impl Apps {
         apps
     }
 
-    /// Stops all workers and tasks. The next leaders retry the events that were running.
+    /// Stops all workers and tasks. Events that were running are retried by their cohort's next
+    /// leader.
     pub fn stop(&self) {
         self.0.stopping.send_replace(true);
         self.0.pools.clear();
@@ -192,8 +193,8 @@ impl Apps {
         Box::pin(self.0.cell.read(table, key, at, deadline))
     }
 
-    /// Returns the first rows of a scan and its timestamp. Stops early after `bytes_max` bytes of
-    /// values.
+    /// Returns the first rows of a scan, along with the scan's timestamp. Stops early once it has
+    /// read `bytes_max` bytes of values.
     fn scan(
         &self,
         request: ScanRequest,

@@ -33,8 +33,8 @@ pub enum WorkerError {
 
 /// The operating system services that apps need: processes and connections.
 pub trait Platform: Send + Sync + 'static {
-    /// Starts a built-in worker that loads the code, and returns it with the code's manifest. The
-    /// error message is intended for the code's author.
+    /// Starts a built-in worker that loads the code. Returns the worker and the code's manifest.
+    /// The error message is intended for the code's author.
     fn launch<'a>(
         &'a self,
         app: &'a str,

@@ -73,8 +73,8 @@ impl Job<'_> {
         done
     }
 
-    /// Like [`Job::run`], but fails with [`BackupError::Emptied`] if an earlier call has written to
-    /// this address, the target is empty now, and no `full` backup is requested.
+    /// Like [`Job::run`], but fails with [`BackupError::Emptied`] if the target is empty even
+    /// though an earlier call wrote to the same address. Setting `full` overrides this check.
     pub async fn run_unless_emptied(&self, full: bool) -> Result<Vec<Manifest>, BackupError> {
         let address = xxhash_rust::xxh3::xxh3_64(self.target.address().as_bytes());
         let is_known = self.ask(Request::Remembers(address)).await? == Response::Yes(true);
@@ -158,7 +158,7 @@ impl Job<'_> {
     }
 
     /// Completes an interrupted backup if it is still usable. `newest` is the newest intact backup
-    /// up to the cut.
+    /// at or before the cut.
     async fn complete_interrupted(
         &self,
         cut: &Cut,
@@ -392,8 +392,8 @@ struct TableCopy {
 }
 
 impl Repository {
-    /// Deletes the checkpoints of all attempts at a backup, except for one file. The next job
-    /// ignores and deletes any that remain.
+    /// Deletes all checkpoint files for a backup, across all attempts, apart from the file named by
+    /// `except`. The next job ignores and deletes any leftovers.
     async fn delete_checkpoints(&self, number: u64, except: Option<&str>) {
         for file in self.list("unfinished").await.unwrap_or_default().into_keys() {
             let is_same = |other: u64| (other ^ number) & Attempts::SHARED_BITS == 0;
@@ -415,7 +415,7 @@ struct Runs<'a> {
 }
 
 impl Runs<'_> {
-    /// Copies the versions of a table that no earlier attempt has copied.
+    /// Copies a table's row versions, skipping those that an earlier attempt has already copied.
     async fn add(&mut self, table: TableId, window: Window) -> Result<TableBackup, BackupError> {
         let (job, tables) = (self.job, &mut self.state.tables);
         let known = tables.iter().position(|it| (it.saved.id, it.window) == (table, window));

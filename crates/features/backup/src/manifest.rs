@@ -18,8 +18,8 @@ const FORMAT: u32 = 2;
 const MANIFEST_BYTES_MAX: usize = 1 << 30;
 
 skein_model::named! {
-    /// The kind of a backup. If several backups end at the same timestamp, a restore prefers the
-    /// later variant.
+    /// The kind of backup. If several backups end at the same timestamp, a restore prefers the kind
+    /// that is declared later in this enum.
     #[derive(PartialOrd, Ord, Serialize, Deserialize)]
     Kind {
         /// An incremental backup that covers a few seconds, and is later superseded by a longer
@@ -118,14 +118,14 @@ pub struct Manifest {
     pub remembered: bool,
 }
 
-/// The number and final run count of each interrupted attempt at a backup. Each attempt uses its
-/// own number in file names, because encryption requires that a file name is never reused.
+/// The identifying number and final run count for each interrupted backup attempt. Each attempt
+/// uses its own number in file names, because encryption requires that a file name is never reused.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Attempts(pub(crate) Vec<(u64, usize)>);
 
 impl Attempts {
-    /// The bits shared by the numbers of all attempts at one backup. Pruning uses them to find a
-    /// backup's runs without reading its manifest.
+    /// A mask of the bits that all of a backup's attempt numbers have in common. Pruning uses these
+    /// bits to find the backup's runs without reading its manifest.
     pub(crate) const SHARED_BITS: u64 = (1 << 40) - 1;
 
     /// The attempt number in a run's file name. `last` is the number of the final attempt.

@@ -1,9 +1,9 @@
 //! Two-phase garbage collection of backups that are no longer needed, and of the files that failed
 //! jobs left behind.
 //!
-//! Pruning first only marks unneeded files. When it runs again a day later, it deletes the marked
-//! files that are still unneeded. It can therefore run concurrently with backups, restores and
-//! other pruning jobs without a lock.
+//! The first prune only marks unneeded files. Another prune a day later deletes the marked files
+//! that are still unneeded. Pruning can therefore run concurrently with backups, restores and other
+//! pruning jobs without a lock.
 
 use crate::manifest::Attempts;
 use crate::target::AT_ONCE;

@@ -29,8 +29,8 @@ use tokio::time::Instant;
 
 /// The timeout for one step.
 const WITHIN: Duration = Duration::from_secs(60);
-/// The minimum number of bytes of rows between checkpoints. Later, the interval grows to a
-/// sixteenth of the data loaded so far.
+/// The minimum amount of row data between checkpoints, in bytes. As the restore progresses, the
+/// interval grows to a sixteenth of the data loaded so far.
 const CHECKPOINT_BYTES: usize = 16 << 20;
 /// The file in which an unfinished restore records its progress.
 pub const CHECKPOINT_FILE: &str = "restore.checkpoint";
@@ -197,8 +197,8 @@ async fn prepare(
     task: String,
 ) -> Result<(Arc<dyn Drives>, Checkpoint), RestoreError> {
     let cell = open(options.clone()).await?;
-    // Start the new cell's clock after any timestamp that the old cell could have issued. Those may
-    // have been up to `CEILING_LEAD_MICROS` ahead of the wall clock.
+    // Set the new cell's clock to a value later than any timestamp that the old cell could have
+    // issued. Those timestamps may have been up to `CEILING_LEAD_MICROS` ahead of the wall clock.
     let start = TxClock(cell.wall().0.max(snapshot.newest.0) + CEILING_LEAD_MICROS);
     let founded = found(&cell, snapshot, shape, start).await;
     let drives = cell.admin().directory();

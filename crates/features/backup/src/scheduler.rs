@@ -1,5 +1,5 @@
-//! Continuous archiving and scheduled backups: writes the archive to a target every few seconds,
-//! and an incremental backup on the schedule.
+//! Continuous archiving and scheduled backups: archives changes to a target every few seconds, and
+//! writes incremental backups according to the schedule.
 //!
 //! Several peers may share a target. Only the lease holder writes backups. Another peer takes over
 //! when the lease is no longer renewed, or when the holder cannot use the target. If two peers run
@@ -30,7 +30,7 @@ const READ_EVERY: Duration = Duration::from_secs(7 * 86_400);
 const PIN_EVERY: Duration = Duration::from_secs(3600);
 /// The maximum pause before a failed backup is retried.
 const RETRY_MAX: Duration = Duration::from_secs(600);
-/// The number of recent archive parts for which the cell keeps a record that it wrote them.
+/// The number of recent archive parts that the cell remembers having written.
 const REMEMBERED: usize = 64;
 /// The interval at which a peer looks for recorded damage, and tests whether the target responds.
 const INSPECT_EVERY: Duration = Duration::from_secs(10);
@@ -107,8 +107,8 @@ impl Scheduler<'_> {
         Duration::from_micros(self.cell.now().0.saturating_sub(time))
     }
 
-    /// Returns whether this peer holds the lease. When it acquires the lease (`takes`), it
-    /// continues from the last report.
+    /// Returns whether this peer holds the lease. On acquiring the lease (`takes`), the peer
+    /// resumes from the most recent report.
     async fn renew_lease(&self, takes: bool) -> Result<bool, RequestError> {
         if !self.cell.state().backups.expected.contains(&self.expected) {
             return Ok(false);

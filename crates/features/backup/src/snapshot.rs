@@ -98,8 +98,8 @@ impl Snapshot {
         Ok([parse(before)?, parse(after)?])
     }
 
-    /// The schema of the last backup up to the snapshot's timestamp, plus the tables that the next
-    /// backup adds.
+    /// The schema of the last backup at or before the snapshot's timestamp, plus the tables that
+    /// the next backup adds.
     pub fn schema(&self) -> Result<Schema, BackupError> {
         let [mut schema, after] = self.schemas()?;
         let mut settings = after.settings();

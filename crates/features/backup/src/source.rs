@@ -78,7 +78,7 @@ pub struct Cut {
     pub authors: Vec<String>,
     /// The number of cohorts.
     pub cohorts: usize,
-    /// The cell from which this one was restored, and when.
+    /// The cell from which this one was restored, and the time of the restore.
     pub restored: Option<(String, TxClock)>,
     /// The cell's replication groups by name, with their tables.
     #[serde(default)]

@@ -1,5 +1,6 @@
-//! Point-in-time recovery windows and the retention policy: which backups restore a timestamp, and
-//! which are still needed. It does no I/O, and sees only the names of backups.
+//! Point-in-time recovery windows and the retention policy: determines which backups can restore a
+//! given timestamp, and which are still needed. This module does no I/O, and uses only the names of
+//! backups.
 
 use crate::BackupError;
 use crate::manifest::{BackupId, Coverage, Kind};
@@ -18,7 +19,8 @@ pub struct Timeline {
     all: BTreeSet<BackupId>,
     /// The backups in which verification has found damage.
     damaged: BTreeSet<BackupId>,
-    /// For each time at which a complete chain ends, the best backup to restore it from.
+    /// Maps the end timestamp of each complete chain to the best backup for restoring to that
+    /// timestamp.
     ends: BTreeMap<TxClock, BackupId>,
 }
 

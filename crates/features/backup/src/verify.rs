@@ -12,8 +12,8 @@ use std::collections::{BTreeMap, BTreeSet};
 pub enum Depth {
     /// Checks the manifests, chains and file sizes.
     Sizes,
-    /// Like [`Depth::Read`] from the newest full backup onwards, and like [`Depth::Sizes`] before
-    /// it.
+    /// Applies [`Depth::Read`] to the newest full backup and all later backups, and
+    /// [`Depth::Sizes`] to earlier ones.
     ReadNewest,
     /// Reads every byte. Incremental backups are also compared with the following full backup,
     /// which was read from the cell independently.
@@ -31,7 +31,8 @@ pub struct Verified {
     pub sound: Timeline,
     /// Whether the newest timestamp can be restored.
     pub is_newest_sound: bool,
-    /// Why the result could not be recorded in the target, which may be read-only.
+    /// The error, if any, from recording the result in the target (for example, because the target
+    /// is read-only).
     pub unrecorded: Option<BackupError>,
 }
 

@@ -43,7 +43,7 @@ pub struct BackupStatus {
     pub verified: Option<u64>,
     /// Whether an incremental or full backup is running.
     pub running: bool,
-    /// Whether the newest backups are damaged, so that the next one will be full.
+    /// Whether the newest backups are damaged, in which case the next one will be a full backup.
     pub needs_full: bool,
     /// The current archiving error, if any.
     pub archive_trouble: Option<String>,
@@ -54,7 +54,8 @@ pub struct BackupStatus {
     pub verify_trouble: Option<String>,
     /// When the cell began to expect backups in the target.
     pub expected_since: u64,
-    /// Whether the peer cannot use the target, in which case any peer with access may take over.
+    /// Whether the reporting peer is unable to use the target, in which case any peer with access
+    /// may take over.
     pub yields: bool,
     /// The reason that the backups are considered late. Computed by the responding peer.
     pub late: Option<String>,

@@ -31,8 +31,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// The number of bytes reserved from the memory budget for a link request until its response size
-/// is known.
+/// The number of bytes provisionally reserved from the memory budget for a link request, before the
+/// size of its response is known.
 const LINK_RESERVED_BYTES: usize = 256 << 10;
 
 /// The minimum timeout for a request that waits for other cells or for all cohorts.

@@ -134,8 +134,8 @@ impl Geo {
     }
 
     /// Adds this cell to a replication group, or replaces the group's document. Returns once all
-    /// cohorts enforce it. With `if_number`, succeeds only if the group's document has that
-    /// version.
+    /// cohorts enforce the new document. If `if_number` is set, the call succeeds only if the
+    /// current document has that version.
     pub fn put_group<'a>(
         &'a self,
         name: &'a str,
@@ -183,8 +183,8 @@ impl Geo {
         let command = Command::Geo { group: name.to_owned(), change };
         match self.user() {
             Some(_) => self.change_catalog(command, deadline).await?,
-            // Without a user, the change comes from a replication link. Do not wait for it to reach
-            // the other peers, because a peer that is down would delay the link.
+            // A change without a user comes from a replication link. Do not wait for the change to
+            // reach the other peers, because a peer that is down would delay the link.
             None => self.catalog().change(command, deadline).await?,
         };
         Ok(self.refresh(deadline).await?)

@@ -32,7 +32,7 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 /// The first byte of an encoded session.
 const FORMAT: u8 = 2;
-/// The amount that a chunk transfer is charged against the memory budget.
+/// The number of bytes charged to the memory budget for a chunk transfer.
 const TRANSFER_BYTES: usize = 4 * CHUNK_BYTES;
 
 /// Starts the jobs, and registers the request handlers for large values and indexes with a server.
@@ -226,7 +226,7 @@ fn too_large() -> Box<Problem> {
     .closing()
 }
 
-/// Sets the options so that a retry is recognised by the request's content and options. The
+/// Configures the write so that a retry is recognised by the request's content and options. The
 /// transaction's operations cannot be used for this, because each request stores its own chunks.
 fn standing_for(mut options: WriteOptions, row: &RowName, content: impl Serialize) -> WriteOptions {
     let request =

@@ -308,7 +308,7 @@ impl Upload {
         RowOp { ttl: Some(Ttl::fixed(RESUMABLE_SECONDS)), ..op }
     }
 
-    /// Cancels the upload without writing a value, and deletes the named session.
+    /// Cancels the upload without writing a value, and deletes the session with the given name.
     pub async fn cancel(mut self, session: &[u8]) -> Result<(), UploadError> {
         let ops = vec![self.session(session, None)];
         self.commit(UploadRecord { open_seconds: 0, ..self.record.clone() }, ops).await
@@ -326,8 +326,8 @@ impl Upload {
         self.guarded(if is_over { WriteOp::Delete } else { WriteOp::Update(codec::to_value(record)) })
     }
 
-    /// Replaces the upload record atomically with `ops`. Adds a hold on the row unless `ops`
-    /// already hold it.
+    /// Replaces the upload record in the same transaction as `ops`. Adds a hold on the row unless
+    /// `ops` already includes one.
     async fn commit(&mut self, record: UploadRecord, mut ops: Vec<RowOp>) -> Result<(), UploadError> {
         ops.insert(0, self.record_op(&record));
         if ops.iter().all(|op| op.table != self.row.table) {

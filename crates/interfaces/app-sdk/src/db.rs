@@ -68,7 +68,8 @@ impl Db {
         self.key.as_deref()
     }
 
-    /// A random number in `0.0..1.0`. The sequence is the same on every retry, and is not secret.
+    /// A random number in `0.0..1.0`. The sequence is the same on every retry, and must not be used
+    /// for secrets.
     pub fn random(&mut self) -> f64 {
         const ODD: u128 = 0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c835;
         self.random = self.random.wrapping_add(ODD);

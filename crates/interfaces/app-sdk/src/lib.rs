@@ -40,7 +40,8 @@ pub struct Refused {
     detail: String,
 }
 
-/// Rejects the call. The caller receives the status, which must be from 400 to 499, and the detail.
+/// Rejects the call, returning `status` and `detail` to the caller. The status must be between 400
+/// and 499.
 pub fn refuse(status: u16, detail: impl fmt::Display) -> Refused {
     if !(400..500).contains(&status) {
         return Refused::error(format_args!("`refuse` needs a status from 400 to 499, not {status}"));

@@ -138,8 +138,9 @@ impl Planner {
 
 /// A random ID from which all of an import's transaction IDs are derived. A resumed run reuses it.
 ///
-/// It is not derived from the file: a deliberate second import of the same file must write the rows
-/// again, but the server would treat the same IDs as retries.
+/// The ID is not derived from the file, because a deliberate second import of the same file must
+/// write the rows again. If it reused the transaction IDs, the server would treat its writes as
+/// retries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct RunId(pub u128);
 

@@ -80,7 +80,8 @@ impl FileFacts {
         Ok(FileFacts { bytes, checksum, modified })
     }
 
-    /// Identifies a file by its contents, so that all copies match. Reads the whole file.
+    /// Fingerprints a file by its contents, so that all copies of the file have the same
+    /// fingerprint. Reads the whole file.
     pub fn of_all_copies(file: &mut File) -> io::Result<FileFacts> {
         let (mut bytes, mut checksum) = (0, 0);
         let mut buffer = vec![0; SAMPLE_BYTES as usize];

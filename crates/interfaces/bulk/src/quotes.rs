@@ -29,8 +29,8 @@ enum QuotePlace {
         line: u64,
         bytes: usize,
     },
-    /// After a quote within a quoted field. It ends the field or is the first half of an escaped
-    /// quote.
+    /// Just after a quote within a quoted field. That quote either ends the field or is the first
+    /// half of an escaped quote.
     Behind {
         line: u64,
         bytes: usize,

@@ -87,8 +87,8 @@ pub async fn look(client: &Client, table: &Table, witness: &Witness) -> Result<F
     }
 }
 
-/// Returns a row's versions since the import wrote it, newest first, followed by the version at
-/// that timestamp. The flag indicates whether a version has a value.
+/// Returns the versions of a row that are newer than the import's write, newest first, followed by
+/// the version as of that write's timestamp. The flag indicates whether a version has a value.
 async fn versions_since(
     client: &Client,
     table: &Table,

@@ -1,8 +1,8 @@
 //! Sends batches to the cell: one reader distributes them to several lanes, and each lane has one
 //! batch in flight.
 //!
-//! The client routes each batch to its leader and retries on failure. Each batch has a transaction
-//! ID that is the same in a resumed run, so no batch is applied twice.
+//! The client routes each batch to its leader and retries on failure. A batch keeps its transaction
+//! ID when the import is resumed, so no batch is applied twice.
 
 use crate::complaints::BadLine;
 use crate::meter::{BatchEnd, Meter, repeats};
@@ -26,8 +26,8 @@ use tokio::task::JoinSet;
 /// import's memory use.
 const WAITING_PER_LANE: usize = 2;
 
-/// The minimum outage after which the server may have been restored to an older state. The server
-/// cannot restart in less time than this.
+/// The shortest outage during which the server could have been restored to an older state. The
+/// server cannot restart in less time than this.
 const OUTAGE: Duration = Duration::from_millis(50);
 
 /// Configuration shared by all lanes.
@@ -43,16 +43,16 @@ pub struct Run {
     pub run: RunId,
     /// Start of the import. A row with a later timestamp may have been written by this import.
     pub began: TxClock,
-    /// Start of the current run, if it resumes an earlier run. Batches with a timestamp at or
-    /// before this one were written by the earlier run, and the lanes check that their rows still
+    /// The start time of the current run, if it resumes an earlier run. Batches committed at or
+    /// before this time were written by the earlier run, and the lanes check that their rows still
     /// exist. `None` disables the check.
     pub resumed: Option<TxClock>,
     /// Length of the input in bytes; 0 if unknown.
     pub file_bytes: u64,
 }
 
-/// The reason that an import did not complete. All batches counted by the [`Meter`] were written,
-/// and up to one more batch per lane may have been.
+/// The reason that an import did not complete. All batches counted by the [`Meter`] were written.
+/// Each lane may also have written one additional batch.
 #[derive(Debug, thiserror::Error)]
 pub enum LaneError {
     /// The input could not be read.
@@ -80,7 +80,7 @@ pub enum LaneError {
         /// Key of a missing row.
         key: String,
     },
-    /// An earlier run wrote the batch, and its rows have been deleted since.
+    /// An earlier run wrote the batch, and its rows have since been deleted.
     #[error("row {key:?}, which an earlier run wrote, has since been deleted")]
     Deleted {
         /// Key of a missing row.

@@ -62,8 +62,9 @@ fn call(method: Method, app: &str, rest: &str) -> Call {
     Call::new(method, format!("/admin/apps/{}{rest}", path_segment(app)))
 }
 
-/// Escapes terminal control characters in text from an app. Continuation lines get `indent`, so
-/// that stack traces stay readable and cannot be mistaken for the command's own output.
+/// Escapes terminal control characters in text from an app. Continuation lines are prefixed with
+/// `indent`, so that stack traces stay readable and cannot be mistaken for the command's own
+/// output.
 fn harmless(text: &str, indent: &str) -> String {
     let lines: Vec<_> = text.trim_end().split('\n').map(|line| printable(line.as_bytes())).collect();
     lines.join(&format!("\n{indent}"))

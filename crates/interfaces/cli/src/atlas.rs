@@ -30,7 +30,7 @@ use std::time::Duration;
 const WATCH_EVERY: Duration = Duration::from_millis(500);
 /// The maximum size of an atlas file, in bytes.
 const ATLAS_BYTES_MAX: u64 = 1 << 20;
-/// How long a watch continues without a response from the server.
+/// How long to keep watching a move if the server does not respond.
 const SILENCE_MAX: Duration = Duration::from_secs(60);
 
 /// Runs `skein atlas`.

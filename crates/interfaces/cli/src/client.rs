@@ -121,7 +121,7 @@ pub enum ClientError {
 pub(crate) const SET_TOKEN: &str =
     "set SKEIN_TOKEN to a valid token or, on the server's machine, set SKEIN_DIR to the data directory";
 
-/// Removes the advice for HTTP clients from the detail of a 401 response.
+/// Removes the advice aimed at HTTP clients from the `detail` field of a 401 response.
 pub(crate) fn without_header_advice(detail: &str) -> &str {
     detail.split_once(" Send the header").map_or(detail, |(reason, _)| reason)
 }

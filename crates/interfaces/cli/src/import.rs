@@ -82,7 +82,8 @@ pub async fn run(args: ImportArgs) -> Result<Exit, CliError> {
         stops.next().await;
         // If there is no receiver, the import has already finished.
         stopper.send_replace(true);
-        // A second signal exits at once. The saved progress is valid, though up to a second old.
+        // Exit immediately on a second signal. The saved progress is valid, though up to a second
+        // old.
         std::process::exit(stops.next().await.code().into());
     });
     let started = Instant::now();
@@ -110,7 +111,7 @@ pub async fn run(args: ImportArgs) -> Result<Exit, CliError> {
 }
 
 /// Infers the format from the file extension. Returns `None` for the two JSON formats, which are
-/// distinguished by their first line.
+/// distinguished by the first line of the file.
 fn format_of(file: &Path) -> Option<Format> {
     file.extension().is_some_and(|ending| ending.eq_ignore_ascii_case("csv")).then_some(Format::Csv)
 }

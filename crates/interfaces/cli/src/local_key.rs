@@ -1,7 +1,7 @@
-//! The local key: a token with all permissions for clients on the server's machine. Read access to
-//! the server's directory already exposes all rows, so the key grants no new permissions. Use it to
-//! replace a lost administrator token, or to create the first user on a server that has no
-//! authorised users yet.
+//! The local key: a token that grants all permissions to clients on the server's machine. Read
+//! access to the server's directory already exposes all rows, so the key grants no new permissions.
+//! Use it to replace a lost administrator token, or to create the first user on a server that has
+//! no authorised users yet.
 
 use skein_model::access::{AccessToken, SecretHash, TokenId};
 use std::fs;

@@ -70,7 +70,7 @@ pub async fn run(args: ConsoleArgs) -> Result<Exit, CliError> {
     Ok(Exit::Done)
 }
 
-/// The user to sign in, or `None` if the caller may not create tokens.
+/// The user to sign in as, or `None` if the caller is not allowed to create tokens.
 async fn user_of(args: &ConsoleArgs) -> Result<Option<String>, CliError> {
     if args.user.is_some() {
         return Ok(args.user.clone());

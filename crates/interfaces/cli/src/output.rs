@@ -10,7 +10,7 @@ use std::fmt::{Display, Write as _};
 use std::io::{self, IsTerminal as _, Write as _};
 use std::sync::OnceLock;
 
-/// The first error in writing to standard output, other than a closed pipe.
+/// The first error encountered while writing to standard output, other than a closed pipe.
 static WRITE_ERROR: OnceLock<io::Error> = OnceLock::new();
 
 /// Checks that no output was lost.

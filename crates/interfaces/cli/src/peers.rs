@@ -223,7 +223,7 @@ fn done(answer: HttpResponse, what: &str) -> Result<HttpResponse, CliError> {
     }
 }
 
-/// The other members that may not have learnt that `revoked` was revoked.
+/// The other members that may not yet know about this revocation.
 fn unreachable_members(status: &CellStatus, revoked: HostId) -> Vec<HostId> {
     let others = status.peers.iter().filter(|peer| !peer.is_me && peer.host != revoked);
     others.filter(|peer| !peer.connected || peer.health != Health::Healthy).map(|peer| peer.host).collect()
@@ -232,9 +232,10 @@ fn unreachable_members(status: &CellStatus, revoked: HostId) -> Vec<HostId> {
 /// The reasons that a Raft group would lose its quorum if the reporting peer stopped.
 #[derive(Default)]
 struct QuorumRisk {
-    /// The unhealthy voters of groups that could otherwise tolerate the loss of the peer.
+    /// The unhealthy voters in groups that could tolerate losing this peer if those voters were
+    /// healthy.
     down: BTreeSet<HostId>,
-    /// Whether the peer votes in a group that is too small to tolerate any loss.
+    /// Whether the peer votes in a group that is too small to tolerate losing any voter.
     too_few_voters: bool,
 }
 

@@ -31,8 +31,8 @@ pub(crate) fn stacked_bar() -> ProgressBar {
     styled(BAR, 0)
 }
 
-/// Sets the bar's message. Returns true if the caller should print the message instead, because it
-/// has changed and there is no terminal.
+/// Sets the bar's message. Returns true if the message has changed and there is no terminal, in
+/// which case the caller should print it.
 pub fn update(bar: &ProgressBar, message: &str) -> bool {
     let has_changed = bar.message() != message;
     bar.set_message(message.to_owned());

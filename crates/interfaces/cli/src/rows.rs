@@ -21,10 +21,11 @@ use std::task::{Context, Poll};
 use std::time::{Duration, UNIX_EPOCH};
 use tokio::io::{AsyncRead, ReadBuf};
 
-/// The connection timeout, which bounds the time to report a wrong address. Requests use the
-/// client's default deadline.
+/// The connection timeout, which limits how long it takes to report an incorrect address. Requests
+/// use the client's default deadline.
 const CONNECT_WITHIN: Duration = Duration::from_secs(2);
-/// The amount of standard input to read up front. Input that reaches this size is a large value.
+/// The amount of standard input to read up front. Input that reaches this size is treated as a
+/// large value.
 const INPUT_BYTES_MAX: u64 = VALUE_BYTES_MAX as u64 + 1;
 
 /// One command's connection to a table.

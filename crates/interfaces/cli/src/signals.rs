@@ -3,7 +3,7 @@
 use crate::error::Exit;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-/// Receives any SIGINT or SIGTERM delivered after it is created.
+/// Receives any SIGINT or SIGTERM delivered after this value is created.
 #[derive(Debug)]
 pub struct Stops {
     /// `None` if the signal handlers could not be installed. The default action then applies.

@@ -237,7 +237,7 @@ fn dropped(restorable_until: Option<u64>) -> String {
     format!("dropped, and kept until {}", restorable_until.map_or("it is purged".to_owned(), date_and_time))
 }
 
-/// Formats the tables in columns, one table per line.
+/// Formats the list of tables in aligned columns, one table per line.
 fn render(tables: &[TableLine]) -> String {
     if tables.is_empty() {
         return "there are no tables; create one with `skein table create NAME`\n".to_owned();

@@ -199,14 +199,14 @@ fn print_token((token, answer): (String, HttpResponse), json: bool) -> Exit {
     Exit::Done
 }
 
-/// Creates an additional token for a user, which expires after the given duration.
+/// Creates an additional token for a user. The token expires after the given duration.
 pub async fn new_token(args: &AdminArgs, what: &str, user: String, ends: Span) -> Result<String, CliError> {
     let mut session =
         Session { args: args.clone(), admin: connection(args, what)?, what: what.to_owned(), token_id: None };
     Ok(session.token(user, None, None, Some(ends)).await?.0)
 }
 
-/// The timestamp `span` from now, in microseconds since the Unix epoch.
+/// The current time plus `span`, in microseconds since the Unix epoch.
 fn after(span: Span) -> u64 {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or(Duration::ZERO);
     u64::try_from((now + span.0).as_micros()).unwrap_or(u64::MAX)

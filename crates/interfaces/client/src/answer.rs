@@ -8,7 +8,8 @@ use std::time::Duration;
 
 /// The cap on `Retry-After`.
 const PAUSE_MAX: Duration = Duration::from_secs(5);
-/// How much of a response is quoted in an error, if it is not a problem document.
+/// The maximum number of characters that an error quotes from a response that is not a problem
+/// document.
 const QUOTE_CHARS_MAX: usize = 300;
 
 /// The maximum number of response headers.

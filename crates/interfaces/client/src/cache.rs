@@ -3,9 +3,9 @@
 //!
 //! An entry states that the row had this value from its version timestamp to its read timestamp.
 //! Several entries are mutually consistent if and only if their intervals intersect, that is, if
-//! the latest version timestamp is at or before the earliest read timestamp. The transaction
-//! decides which entries to use. The cache is limited in bytes and evicts the least recently used
-//! row first. The rule comes from TreodeDB's article on conditional batch writes.
+//! the latest version timestamp is at or before the earliest read timestamp. This rule comes from
+//! TreodeDB's article on conditional batch writes. The transaction decides which entries to use.
+//! The cache has a size limit in bytes and evicts the least recently used row first.
 
 use crate::rows::Row;
 use bytes::Bytes;
@@ -32,7 +32,7 @@ struct Entry {
 }
 
 impl Cache {
-    /// Creates a cache with a limit in bytes; 0 disables it.
+    /// Creates a cache with a size limit in bytes. A limit of 0 disables the cache.
     pub(crate) fn new(bytes_max: usize) -> Cache {
         Cache { bytes_max, bytes: 0, tick: 0, rows: HashMap::new(), order: BTreeMap::new() }
     }

@@ -148,10 +148,11 @@ impl Client {
         Client { deadline: deadline.min(TIME_MAX), ..self.clone() }
     }
 
-    /// Returns a clone whose writes wait up to `within` for replication to other cells of their
-    /// group. `within` must be shorter than [`Config::attempt`]. A write succeeds even if the
-    /// copies are not confirmed in time, so check [`Written::copies`](crate::Written::copies). A
-    /// [transaction](Client::transaction) also waits, but does not report the result.
+    /// Returns a clone whose writes wait up to `within` for replication to the other cells in the
+    /// replication group. `within` must be shorter than [`Config::attempt`]. A write succeeds even
+    /// if the copies are not confirmed in time, so check
+    /// [`Written::copies`](crate::Written::copies). A [transaction](Client::transaction) also
+    /// waits, but does not report whether the copies were confirmed.
     pub fn with_copies(&self, copies: Copies, within: Duration) -> Client {
         Client { copies: Some(Arc::new((copies, within))), ..self.clone() }
     }
@@ -175,8 +176,8 @@ impl Client {
         self.inner.topology()
     }
 
-    /// The latest timestamp that the cell has sent to this client. All of the client's reads and
-    /// writes are at or before it.
+    /// The latest timestamp that the cell has sent to this client. None of the client's reads or
+    /// writes has a later timestamp.
     pub fn seen(&self) -> TxClock {
         self.inner.seen()
     }
@@ -306,8 +307,8 @@ impl Inner {
     }
 
     /// The later of the timestamp `received` from a peer and the latest timestamp `seen` by this
-    /// client. Ignores `seen` if it is ahead by more than the allowed clock skew, because it must
-    /// be wrong and no peer would read at it.
+    /// client. Ignores `seen` if it is ahead by more than the allowed clock skew: such a timestamp
+    /// must be wrong, and no peer would accept it for a read.
     pub(crate) fn after_seen(received: TxClock, seen: TxClock) -> TxClock {
         if seen.0.saturating_sub(received.0) < SKEW_MAX_MICROS / 2 { received.max(seen) } else { received }
     }
@@ -336,8 +337,8 @@ impl Inner {
         leader.into_iter().chain(others.filter(move |address| known.as_ref() != Some(address)))
     }
 
-    /// The address of the leader of the cohort that owns all of these rows, if it is known and has
-    /// not failed recently.
+    /// The address of the leader of the cohort that owns all of these rows, if the leader is known
+    /// and has not failed recently.
     fn leader(&self, scope: RowScope<'_>) -> Option<String> {
         let topology = self.topology();
         let leader = topology.leader(scope.cohort(&topology)?)?;

@@ -47,7 +47,7 @@ impl Copies {
 pub enum CopyStatus {
     /// The cell has committed the write.
     Written,
-    /// The cell has not confirmed the write yet. Includes its replication lag, if known.
+    /// The cell has not confirmed the write yet. Contains the cell's replication lag, if known.
     Behind(Option<Duration>),
     /// The cell is not responding.
     Unreachable,

@@ -94,8 +94,8 @@ pub enum Error {
         /// The transaction's ID.
         id: TxId,
     },
-    /// The requested timestamp is beyond the table's retention, or the name now refers to another
-    /// table.
+    /// The requested timestamp is outside the table's retention period, or the table name now
+    /// refers to a different table.
     #[error("{}", .0.detail)]
     HistoryGone(Refused),
     /// The cell rejected the request for another reason, and would reject a retry. Nothing was

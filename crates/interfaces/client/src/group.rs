@@ -45,9 +45,9 @@ pub struct GroupConfig {
 }
 
 impl Config {
-    /// Creates a default [`GroupClient`] configuration. Specify each cell by its name in the group
-    /// and its contacts, starting with the home cell. The token in `SKEIN_TOKEN` is used only for
-    /// the home cell.
+    /// Creates a default [`GroupClient`] configuration. For each cell, starting with the home cell,
+    /// give its name within the group and its seed addresses. The token in `SKEIN_TOKEN` is used
+    /// only for the home cell.
     pub fn cells<N: Into<String>, S: Into<String>>(
         cells: impl IntoIterator<Item = (N, impl IntoIterator<Item = S>)>,
     ) -> GroupConfig {
@@ -100,8 +100,8 @@ pub struct Latest {
 /// A client for the cells in a replication group. Clones are cheap, and share the same state.
 ///
 /// Reads go to the home cell, or to the next cell while the home cell is down. Writes go to the
-/// cell that accepts them. A read returns this client's last write to the row or a later version,
-/// or fails with the problem `behind`.
+/// cell that accepts them. A read returns a version at least as recent as this client's last write
+/// to the row, or fails with the problem type `behind`.
 #[derive(Clone)]
 pub struct GroupClient {
     cells: Arc<Cells>,
@@ -125,7 +125,7 @@ struct Cells {
     silent_since: Vec<Mutex<Option<Instant>>>,
     /// The total number of cell failures.
     failures: AtomicU64,
-    /// For each table, the cell most recently reported as its writer by another cell.
+    /// For each table, its writer cell, as most recently reported by another cell.
     writers: Mutex<BTreeMap<Table, usize>>,
     recent: Mutex<RecentWrites>,
 }
@@ -508,7 +508,8 @@ impl Cells {
     }
 
     /// Records that a cell did not serve a request. A request that hit its own deadline may have
-    /// given the cell too little time, so one such timeout alone does not mark the cell as failed.
+    /// given the cell too little time, so a single timeout of this kind does not mark the cell as
+    /// failed.
     fn fail_before(self: &Arc<Cells>, deadline: Instant, cell: usize, table: Option<&Table>) {
         let now = Instant::now();
         let since = *locked(&self.silent_since[cell]).get_or_insert(now);

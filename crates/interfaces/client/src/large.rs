@@ -100,8 +100,9 @@ impl Client {
         }
     }
 
-    /// Reads a value of any size, either current or as of a timestamp. Returns `None` if the row
-    /// has no value. The table's retention must cover the whole download.
+    /// Reads a value of any size, either at the current time or as of a given timestamp. Returns
+    /// `None` if the row has no value. The table's retention period must be long enough for the
+    /// download to finish.
     pub async fn download(
         &self,
         table: &Table,
@@ -139,7 +140,7 @@ impl Client {
         }))
     }
 
-    /// Reads a row, or only the chunk starting at `from` if given.
+    /// Reads a row. If `from` is given, reads only the chunk that starts at that offset.
     async fn ask_row(
         &self,
         method: Method,

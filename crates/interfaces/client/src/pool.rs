@@ -1,6 +1,6 @@
 //! The connection pool for peers. Small requests share a few connections ([`crate::shared`]) if the
-//! peer supports that. Scans and all other requests use HTTP/1.1 connections with one request at a
-//! time, which are kept open and reused.
+//! peer supports multiplexing. Scans and all other requests use persistent HTTP/1.1 connections,
+//! each of which carries one request at a time.
 //!
 //! Each new connection first requests the peer's cell ID. The address may have been reassigned to
 //! another cell, and rows must not be written to the wrong database.
@@ -208,13 +208,14 @@ impl Pool {
         }
     }
 
-    /// Whether `found` is the client's cell. Adopts it if the cell is not yet known.
+    /// Whether `found` is the client's cell. If the client's cell is not yet known, sets it to
+    /// `found`.
     fn belongs(&self, found: CellId) -> bool {
         let mut cell = locked(&self.cell);
         *cell.get_or_insert(found) == found
     }
 
-    /// Whether the address failed recently, so that others are preferred.
+    /// Whether the address failed recently, in which case other addresses are preferred.
     pub(crate) fn rests(&self, address: &str) -> bool {
         let now = Instant::now();
         self.endpoints()
@@ -383,7 +384,7 @@ impl Pool {
         }
     }
 
-    /// Sends a request. Returns the request if the connection was already closed.
+    /// Sends a request. Hands the request back unsent if the connection was already closed.
     async fn send(
         &self,
         address: &str,

@@ -67,7 +67,8 @@ pub struct QueryRows {
 }
 
 impl Client {
-    /// Starts a query. If the index is still being built, waits for it up to the client's deadline.
+    /// Starts a query. If the index is still being built, waits until it is ready or the client's
+    /// deadline passes.
     pub async fn query(&self, table: &Table, query: Query) -> Result<QueryRows, Error> {
         let next = Some(format!("{}&limit={PAGE_ROWS}", query.0));
         let mut rows = QueryRows { client: self.clone(), path: table.path()?, next, rows: VecDeque::new() };

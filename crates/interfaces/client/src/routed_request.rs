@@ -4,9 +4,10 @@
 //! other known peers. Peers that failed recently come last. If all of them fail, the client pauses
 //! and starts again, until the deadline.
 //!
-//! A write that may have been executed is retried with the same transaction ID. From then on, only
-//! a response that is conclusive for the ID counts. A response that concerns only the current
-//! attempt, such as an overload error, implies nothing about the earlier attempt.
+//! A write that may have been executed is retried with the same transaction ID. From then on, a
+//! response is conclusive only if it gives the outcome of that transaction. A response that
+//! concerns only the current attempt, such as an overload error, implies nothing about the earlier
+//! attempt.
 
 use crate::answer::{HttpResponse, Verdict};
 use crate::client::{Inner, draw_tx_id, jitter};
@@ -69,7 +70,8 @@ pub(crate) enum RowScope<'a> {
 }
 
 impl RowScope<'_> {
-    /// The number of the cohort that owns all of these rows, if there is one and it is known.
+    /// The number of the cohort that owns all of these rows, if a single cohort is known to own
+    /// them.
     pub(crate) fn cohort(self, topology: &Topology) -> Option<u32> {
         match self {
             RowScope::Anywhere => None,
@@ -226,8 +228,8 @@ impl Inner {
         }
     }
 
-    /// Determines the outcome of a write whose retry was rejected. The query aborts an undecided
-    /// write, which makes the rejection final.
+    /// Queries the outcome of a write whose retry was rejected. If the write is undecided, the
+    /// query aborts it, making the rejection final.
     async fn settle(
         &self,
         request: &RoutedRequest<'_>,

@@ -35,8 +35,8 @@ impl Table {
         Table { name: TableId(id).to_string().into(), id: Some(TableId(id)) }
     }
 
-    /// The table with this name in the schema. The client learns its ID from the peers. Until then,
-    /// requests to a cell with several cohorts may need an additional hop.
+    /// Refers to a table by its name in the schema. Until the client has learnt the table's ID from
+    /// the peers, requests to a cell with several cohorts may need an additional hop.
     pub fn named(name: impl Into<Arc<str>>) -> Table {
         Table { name: name.into(), id: None }
     }
@@ -80,7 +80,8 @@ pub struct Row {
     /// [`ScannedRow::value`](crate::ScannedRow::value) for how large values appear in multi-row
     /// results.
     pub value: Option<Value>,
-    /// The timestamp of the version, which is a write or a deletion. Zero if there is no version.
+    /// The timestamp of the write or deletion that created this version. Zero if there is no
+    /// version.
     pub time: TxClock,
     /// The read timestamp. Any subsequent write to this row will have a later timestamp.
     pub read_time: TxClock,
@@ -286,7 +287,7 @@ impl Client {
         self.write(table, key.as_ref(), RowWrite::Put(value), None).await
     }
 
-    /// Writes a row if its latest version is at or before `unchanged_since`.
+    /// Writes a row if it has not changed after the timestamp `unchanged_since`.
     ///
     /// # Errors
     ///
@@ -315,7 +316,7 @@ impl Client {
         self.write(table, key.as_ref(), RowWrite::Delete, None).await
     }
 
-    /// Deletes a row if its latest version is at or before `unchanged_since`.
+    /// Deletes a row if it has not changed after the timestamp `unchanged_since`.
     ///
     /// # Errors
     ///

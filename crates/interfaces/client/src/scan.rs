@@ -126,8 +126,8 @@ impl Client {
     /// Starts a scan. The results come from a single snapshot of the table, however long the scan
     /// takes.
     ///
-    /// The client's deadline limits how long a slice may take without returning a row. Errors come
-    /// from this call or from [`Scan::next`].
+    /// The client's deadline limits how long a slice may go without returning a row. Errors may be
+    /// returned either by this call or by [`Scan::next`].
     pub async fn scan(&self, table: &Table, options: ScanOptions) -> Result<Scan, Error> {
         let slices = options.slices;
         if !slices.is_power_of_two() || SLICES_MAX < slices {
@@ -263,7 +263,7 @@ struct SliceTask {
     options: ScanOptions,
     until: TxClock,
     slice: u32,
-    /// How long the slice may take without returning a row.
+    /// How long the slice may go without returning a row.
     patience: Duration,
     /// The last row delivered to the consumer.
     at: Option<(Bytes, TxClock)>,
@@ -444,8 +444,7 @@ impl SliceTask {
             if ended {
                 return Ended::Whole;
             }
-            // Restart the timeout here, because it must not include the time that a slow reader
-            // takes.
+            // Restart the timeout here, so that it excludes time spent waiting for a slow consumer.
             *deadline = Instant::now() + self.patience;
         }
     }

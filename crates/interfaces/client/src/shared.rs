@@ -28,7 +28,7 @@ use tokio::sync::oneshot;
 
 /// The maximum response size in bytes: enough for a value, or for the topology of a large cell.
 pub(crate) const RESPONSE_BYTES_MAX: usize = VALUE_BYTES_MAX + (64 << 10);
-/// Free space in the receive buffer before each read, in bytes.
+/// The amount of space to reserve in the receive buffer before each read, in bytes.
 const READ_BYTES: usize = 16 << 10;
 
 /// A connection that many requests share. Clones use the same connection, and it closes when the
@@ -222,7 +222,7 @@ struct SharedLine {
     socket: Box<dyn Socket>,
     inbox: BytesMut,
     writing: Bytes,
-    /// Whether ready callers have had a chance to add requests since the last write.
+    /// Whether runnable caller tasks have had a chance to add requests since the last socket write.
     gathered: bool,
     /// The error that ended the connection.
     ended: Option<io::Error>,

@@ -162,8 +162,8 @@ fn system_roots() -> RootCertStore {
     roots
 }
 
-/// Starts an attempt for each address in turn, after the previous one has failed or has had its
-/// head start. Returns the first success, or the last error.
+/// Tries each address in turn, starting the next attempt once the previous one has failed or its
+/// head start has elapsed. Returns the first successful connection, or the last error.
 async fn first_to_connect<S, F: Future<Output = io::Result<S>>>(
     addrs: &[SocketAddr],
     connect: impl Fn(SocketAddr) -> F,

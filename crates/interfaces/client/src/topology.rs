@@ -12,7 +12,7 @@ const PEERS_MAX: usize = 16 << 10;
 const COHORTS_MAX: usize = 64 << 10;
 /// The maximum number of named tables accepted from a response or a topology file.
 const TABLES_MAX: usize = 64 << 10;
-/// The maximum number of replicas per cohort. The rest are ignored.
+/// The maximum number of replicas per cohort. Any beyond this limit are ignored.
 const HOSTS_MAX: usize = 64;
 
 /// The topology of the cell, as one of its peers reported it.

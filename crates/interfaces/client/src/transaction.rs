@@ -9,9 +9,10 @@
 //! written. The commit therefore succeeds only if all of these rows are unchanged.
 //!
 //! A read-only transaction only needs a timestamp that covers everything acknowledged before it
-//! began. The read timestamp of the first row usually qualifies, and rereading all rows verifies
-//! this. If the verification fails because the rows are changing, the next run reads at a timestamp
-//! that the cell settles across all cohorts. Such a run needs no verification and cannot conflict.
+//! began. The read timestamp of the first row usually qualifies, and the transaction verifies this
+//! by rereading all rows. If the verification fails because the rows are changing, the next run
+//! reads at a settled timestamp: one that covers the acknowledged writes of all cohorts. Such a run
+//! needs no verification and cannot conflict.
 
 use crate::batch::{Batch, Kind};
 use crate::client::{Client, Inner, jitter};
@@ -42,9 +43,10 @@ pub struct TransactionOptions {
     pub tries: u32,
     /// The approximate maximum age of cached rows used in the first run. Retries start from the
     /// current state. A read-write transaction is correct with any setting, because stale rows are
-    /// detected at commit. A read-only transaction may return data that is this stale. If set to
-    /// zero, it returns the current state: multi-row reads are validated at the end, and if any row
-    /// has changed, all rows are reread at one settled timestamp.
+    /// detected at commit. A read-only transaction may return data that is stale by up to this
+    /// amount. With a setting of zero, a read-only transaction returns the current state: multi-row
+    /// reads are validated at the end, and if any row has changed, all rows are reread at one
+    /// settled timestamp.
     pub max_age: Duration,
 }
 
@@ -88,7 +90,8 @@ struct State {
 }
 
 impl State {
-    /// Whether the rows read fail to form a consistent snapshot.
+    /// Whether the rows read so far are inconsistent, meaning that they do not form a single
+    /// snapshot.
     fn is_torn(&self) -> bool {
         self.span.is_some_and(|(from, to)| to < from)
     }
@@ -121,8 +124,8 @@ impl Client {
     ///
     /// Any error returned by `body`, which aborts the transaction; [`Error::Contention`] if every
     /// run had a conflict; [`Error::Unknown`] if the transaction may have committed, in which case
-    /// it is not retried; [`Error::Collision`] if a row being created already exists, unless the
-    /// transaction had read it as missing.
+    /// it is not retried; [`Error::Collision`] if a row being created already exists, unless it was
+    /// absent when the transaction read it.
     pub async fn transaction_with<T, E, F, R>(&self, options: TransactionOptions, mut body: F) -> Result<T, E>
     where
         F: FnMut(Transaction) -> R,
@@ -203,8 +206,8 @@ enum Overtaken {
 }
 
 impl Transaction {
-    /// Reads a row, including this transaction's own writes. For a row written by this transaction,
-    /// `time` is zero.
+    /// Reads a row, taking this transaction's own writes into account. For a row written by this
+    /// transaction, `time` is zero.
     pub async fn get(&self, table: &Table, key: impl AsRef<[u8]>) -> Result<Row, Error> {
         let name = (table.clone(), Bytes::copy_from_slice(key.as_ref()));
         if let Some(row) = self.run.at_hand(&name)? {
@@ -270,8 +273,8 @@ impl Transaction {
             (Some(Kind::Delete), Kind::Create(value)) => Kind::Update(value),
             (Some(Kind::Create(_)), Kind::Delete) => {
                 // A create followed by a delete leaves nothing to write, but still requires that
-                // the row did not exist. If the row was read as missing, the commit checks that it
-                // is unchanged. If it existed, the create must fail.
+                // the row did not exist. If the row was absent when it was read, the commit checks
+                // that it is unchanged. If it existed, the create must fail.
                 match state.reads.get(&name).map(|row| row.value.is_none()) {
                     Some(true) => drop(state.writes.remove(&name)),
                     Some(false) => {}
@@ -407,8 +410,8 @@ impl Run {
             if let Some((_, to)) = state.span {
                 batch = batch.unchanged_since(to);
             }
-            // Whether every row being created was read as missing. If so, any that exists now was
-            // written concurrently.
+            // Whether the transaction read every row that it is creating and found it absent. If
+            // so, any such row that now exists was written concurrently.
             let mut read = true;
             for ((table, key), kind) in &state.writes {
                 let absent =

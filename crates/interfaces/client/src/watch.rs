@@ -62,8 +62,9 @@ pub struct Watch {
 impl Client {
     /// Follows the changes to a table. No change is lost or duplicated, even if peers fail.
     ///
-    /// Errors come from [`Watch::next`], and end the watch: [`Error::HistoryGone`] if the table no
-    /// longer has all changes since the given timestamp, or a rejection by the cell.
+    /// Errors are returned by [`Watch::next`] and end the watch. An error is either a rejection by
+    /// the cell or, if the table no longer retains all changes since the given timestamp,
+    /// [`Error::HistoryGone`].
     pub async fn watch(&self, table: &Table, options: WatchOptions) -> Result<Watch, Error> {
         check_key(&options.start)?;
         options.end.as_deref().map_or(Ok(()), check_key)?;

@@ -44,7 +44,8 @@ pub struct ServerConfig {
     /// The advertised `host:port` of the data port. Web pages served from this host may modify
     /// rows.
     pub share_http_addr: String,
-    /// The advertised address of the admin port, if its host name differs.
+    /// The advertised address of the admin port, if its host name differs from that of the data
+    /// port.
     pub share_admin_addr: Option<String>,
     /// The web console's files, with their paths relative to `/console/`.
     pub console: &'static [(&'static str, &'static [u8])],
@@ -52,8 +53,9 @@ pub struct ServerConfig {
     pub request_timeout: Duration,
     /// Requests that take at least this long are logged, and listed in `/admin/stats`.
     pub slow_request: Duration,
-    /// Memory for request bodies, responses and scans in progress. If the cell shares this budget,
-    /// requests from other peers also count. Each user gets a share of it.
+    /// The memory budget for request bodies, responses and scans in progress. If the cell shares
+    /// this budget, requests from other peers also count towards it. Each user gets a share of the
+    /// budget.
     pub memory: MemoryBudget,
     /// How long a connection may be idle.
     pub idle_timeout: Duration,

@@ -181,8 +181,8 @@ fn log_change(
 
 /// Logs server errors. Client errors are reported in the response.
 ///
-/// Logs a failed request. Warnings omit the path, because it contains the row key and more people
-/// can read the log than the rows.
+/// Warnings omit the path, because it contains the row key and more people have access to the log
+/// than to the rows.
 fn log_problem(state: &State, problem: &Problem, parts: &Parts, id: &HeaderValue, label: Label) {
     // Do not log app failures here: they may contain row data, and already go to the app's own log.
     if !problem.status.is_server_error()

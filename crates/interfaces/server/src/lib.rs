@@ -15,11 +15,11 @@
 //!
 //! `docs/http/` defines the API. The route table also generates `/openapi.json`.
 //!
-//! Each connection is one task, which either runs hyper's HTTP/1 core or multiplexes many requests.
-//! One sweeper enforces the timeouts of all connections, so a request that is neither slow nor
-//! large sets no timer. Bodies and scans count against a
-//! [`MemoryBudget`](skein_cell::MemoryBudget). When it is exhausted, the server rejects requests
-//! rather than run out of memory. Each user has a quota of this memory and of the connections
+//! Each connection is served by one task, which either runs hyper's HTTP/1 core or multiplexes many
+//! requests. One sweeper enforces the timeouts of all connections, so a request that is neither
+//! slow nor large sets no timer. Bodies and scans count against a
+//! [`MemoryBudget`](skein_cell::MemoryBudget). When the budget is exhausted, the server rejects
+//! requests to avoid running out of memory. Each user has a memory quota and a connection quota
 //! (`connection::quota`).
 #![forbid(unsafe_code)]
 

@@ -20,7 +20,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::MissedTickBehavior;
 
-/// The number of sweeps between metrics upkeep calls, which results in one call per second.
+/// The number of sweeps between metrics upkeep calls, chosen so that upkeep runs once per second.
 const SWEEPS_PER_UPKEEP: u32 = 4;
 
 /// A port could not be bound, so the server did not start.
@@ -41,7 +41,7 @@ pub struct BindError {
     pub source: io::Error,
 }
 
-/// The number of file descriptors reserved for the store and other non-connection uses.
+/// The number of file descriptors reserved for uses other than connections, such as the store.
 const OPEN_FILES_FOR_OTHERS: usize = 512;
 /// The minimum connection limit, even if the open file limit is very low.
 const CONNECTIONS_MIN: usize = 64;

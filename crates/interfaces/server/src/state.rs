@@ -127,7 +127,7 @@ impl State {
         self.cell.current_time()
     }
 
-    /// Interrupts long-waiting requests, and makes `/health/ready` return 503.
+    /// Interrupts requests that are in a long wait, and makes `/health/ready` return 503.
     pub(crate) fn stop(&self) {
         self.stopping.send_replace(true);
     }

@@ -1,4 +1,4 @@
-//! Identifies the process that uses a directory, from the note in `LOCK`.
+//! Uses the note in `LOCK` to identify the process that is using a directory.
 //!
 //! A process ID is meaningful only within its PID namespace, and each container has its own
 //! namespace: PID 1 refers to a different process in each container.

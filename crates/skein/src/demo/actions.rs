@@ -9,7 +9,8 @@ use skein_model::HostId;
 use std::process::Stdio;
 use std::sync::Arc;
 
-/// The number of cohorts, chosen so that each of up to nine peers stores some data.
+/// The number of cohorts, chosen so that every peer stores some data even when there are nine
+/// peers.
 const COHORTS: &str = "8";
 
 /// An action triggered by a keystroke or by a button on the demo page.

@@ -18,7 +18,7 @@ use std::sync::Mutex;
 /// The directory containing the peers' data directories and logs.
 pub(super) struct DemoDir {
     pub(super) path: PathBuf,
-    /// The sweeper and its pipe, unless the directory is kept.
+    /// The sweeper and its pipe, unless the directory is persistent.
     sweeper: Mutex<Option<(Child, PipeWriter)>>,
 }
 
@@ -63,7 +63,8 @@ impl DemoDir {
         }
     }
 
-    /// Waits until the directory is gone, unless it is kept. All peers must have exited.
+    /// Waits until the directory has been removed, unless it is persistent. All peers must have
+    /// exited.
     pub(super) fn release(&self) {
         if let Some((mut sweeper, pipe)) = locked(&self.sweeper).take() {
             drop(pipe);

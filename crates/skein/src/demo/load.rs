@@ -18,7 +18,8 @@ use tokio::time::{Instant, MissedTickBehavior};
 
 /// See `data/README.md` for source and licence. Each line begins with the key.
 const AIRPORTS: &str = include_str!("../../../../data/airports.jsonl");
-/// Hot rows. These airports receive half of all requests, skewed towards the first.
+/// Hot rows. These airports receive half of all requests, with a bias towards the start of the
+/// list.
 const HUBS: [&str; 6] = ["ATL", "DXB", "HND", "LHR", "GRU", "OSL"];
 /// The maximum number of requests in flight.
 const WAITING_MAX: usize = 256;
@@ -128,8 +129,8 @@ impl Visitors {
     }
 }
 
-/// Imports the airports, unless an earlier demo did. The last airport serves as the completion
-/// marker.
+/// Imports the airports, unless an earlier demo has already done so. The last airport serves as the
+/// completion marker.
 async fn import(client: &Client, table: &Table) -> Result<(), Error> {
     let airports = airports();
     let Some((last, others)) = airports.split_last() else { return Ok(()) };

@@ -1,7 +1,7 @@
 //! Runs the demo peers as child processes, and uses signals to kill, freeze and resume them.
 //!
-//! The kernel kills a peer when the thread that started it ends (`--child-of`). So peers are
-//! started on the main thread only, where the demo's runtime runs all tasks.
+//! The kernel kills a peer as soon as the thread that spawned it exits (`--child-of`). Peers are
+//! therefore started only on the main thread, where the demo's runtime runs all tasks.
 
 use super::directory::DemoDir;
 use super::{POLL, START_WITHIN, this_binary};
@@ -130,9 +130,9 @@ impl Processes {
         locked(&self.peers).clone()
     }
 
-    /// The peer that serves the demo page. It is replaced only if it goes down. The last running
-    /// peer then takes over, because the first peer has the ports that other commands use by
-    /// default.
+    /// The peer that serves the demo page. It is replaced only if it goes down. The replacement is
+    /// the last running peer in the list, because the first peer has the ports that other commands
+    /// use by default.
     pub(super) fn serving(&self) -> Option<DemoPeer> {
         let mut serving = locked(&self.serving);
         let running = self.list().into_iter().filter(|peer| peer.state() == ProcessState::Running);
@@ -264,8 +264,8 @@ impl Processes {
         news
     }
 
-    /// Kills all peers and removes the directory if it is temporary. No acknowledged writes are
-    /// lost by the kill.
+    /// Kills all peers and removes the directory if it is temporary. Killing the peers does not
+    /// lose any acknowledged writes.
     pub(super) fn end(&self) {
         locked(&self.peers).iter_mut().for_each(|peer| peer.signal(Signal::KILL, ProcessState::Killed));
         self.dir.release();

@@ -7,8 +7,9 @@
 //! | any other | that of the admin port of a running peer, with `Skein-Demo: 1` for the console |
 //!
 //! `Host`, `Origin` and `Sec-Fetch-*` reach the peer unchanged, so its cross-site checks also apply
-//! at this port. When the peer is killed or frozen, its connections are closed immediately. A
-//! pending read is then retried on the next peer. A write is not, because it may have been applied.
+//! on this port. When the peer is killed or frozen, its connections are closed immediately. A
+//! pending read is then retried on the next peer. A write is not retried, because it may already
+//! have been applied.
 
 use super::Demo;
 use super::actions::{Action, NONE_RUNS};

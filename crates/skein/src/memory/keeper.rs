@@ -104,8 +104,8 @@ impl Keeper {
     }
 }
 
-/// Controls the memory of the process until dropped. Does nothing where the system does not report
-/// the process's memory.
+/// Regulates the process's memory use until the future is dropped. Does nothing on systems that do
+/// not report a process's memory use.
 pub async fn keep(split: Split, log_cache: u64, cell: Cell) {
     let root = Path::new("/");
     let Some(mut seen) = Seen::look(root) else { return };

@@ -145,8 +145,8 @@ fn a_second_signal_does_not_wait_for_a_request_that_never_ends() {
     let mut server = Server::solo(root.path());
     let mut slow = TcpStream::connect(&server.http).unwrap();
     slow.write_all(b"PUT /table/0x1?key=a HTTP/1.1\r\nHost: x\r\nContent-Length: 10\r\n\r\n\"ha").unwrap();
-    // A complete request on another connection shows that the server has received the incomplete
-    // one.
+    // Once a request on another connection has succeeded, the server must have received the
+    // incomplete request.
     put(&server.http, "/table/0x1?key=b", "1");
     server.terminate();
     server.wait_for_line("stopping");
@@ -255,7 +255,7 @@ fn nobody_reading_the_output_is_no_failure() {
     assert_eq!(child.wait().unwrap().code(), Some(0));
 }
 
-/// Returns the first file below `dir`, by name, whose path satisfies `wanted`.
+/// Returns the first file under `dir`, in name order, whose path satisfies `wanted`.
 fn first_file(dir: &Path, wanted: impl Fn(&Path) -> bool + Copy) -> std::path::PathBuf {
     let mut found: Vec<_> = Vec::new();
     let mut dirs = vec![dir.to_path_buf()];

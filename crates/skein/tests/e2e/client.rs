@@ -29,7 +29,7 @@ fn config(contacts: &[&Peer]) -> Config {
     config
 }
 
-/// Starts three peers with one cohort on all of them.
+/// Starts three peers, with one cohort replicated on all of them.
 fn three(ground: &Ground) -> [Peer; 3] {
     let first = ground.start(FIRST, None);
     let second = ground.start(SECOND, Some(&first));

@@ -89,7 +89,8 @@ fn a_seed_and_actions_give_the_same_state_every_time() {
     assert_eq!((&state["now"], &state["up"], &state["parts"]), (&json!(8_000_000), &json!(8), &json!(1)));
     assert_eq!(state["broadcasts"][0]["reached"], 8);
     assert_eq!(state["peers"][3]["name"], "D");
-    // A rewound session must give the same result as another lab that has no session.
+    // Rewinding a session must give the same result as running the same actions in a lab with no
+    // existing session.
     lab.post(&json!({"seed": 7, "actions": "a9.t2000"}).to_string());
     assert_eq!(lab.post(&question.to_string()).body, first.body);
     assert_eq!(Lab::start().post(&question.to_string()).body, first.body);

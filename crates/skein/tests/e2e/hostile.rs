@@ -1,6 +1,6 @@
-//! Tests with hostile and broken clients against the real binary. Each of them gets a clear
-//! response or is disconnected, nothing that they smuggle in is written, memory stays bounded, and
-//! other clients are still served.
+//! Tests the real binary against hostile and broken clients. Each such client must get a clear
+//! response or be disconnected. Smuggled requests must write nothing, memory usage must stay
+//! bounded, and other clients must still be served.
 
 mod crowds;
 mod framing;

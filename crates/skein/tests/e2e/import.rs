@@ -1,5 +1,5 @@
-//! Tests of import and export: real files and real processes, and a mock server with scripted
-//! failures.
+//! Tests of import and export, using real files and processes as well as a mock server with
+//! scripted failures.
 
 use crate::support::{Server, get, put, run, run_with_input, said};
 use std::collections::BTreeMap;
@@ -574,7 +574,7 @@ fn an_import_outlives_a_server_that_is_killed_and_started_again() {
     for (key, row) in rows {
         assert_eq!(row["n"], key.parse::<u64>().unwrap() * 7, "row {key}");
     }
-    // Each row was written once, however often its batch was sent.
+    // Each row was written exactly once, no matter how many times its batch was sent.
     let versions = get(&addr, "/table/0x1?pick=between").body;
     let versions: Vec<serde_json::Value> = serde_json::from_str(&versions).unwrap();
     assert_eq!(versions.len(), 2000);

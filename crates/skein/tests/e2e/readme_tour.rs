@@ -1,5 +1,6 @@
-//! Runs the commands of the README, the tutorials and the runbooks against the real binary, and
-//! compares the output. `docs/TESTING.md` describes how to write such a page.
+//! Runs the commands in the README, the tutorials and the runbooks against the real binary, and
+//! compares their output with the documented output. `docs/TESTING.md` describes how to write a
+//! page that can be tested this way.
 
 #[allow(dead_code, reason = "its `main` is for those who start it by hand")]
 #[path = "../../../interfaces/client/examples/stock.rs"]
@@ -162,8 +163,8 @@ fn the_client_s_example_does_what_it_says_and_is_what_its_readme_shows() {
     server.stop();
 }
 
-/// Defines a module with a test for each page of a directory in `docs`, and a test that no page is
-/// missing.
+/// Defines a module with one test for each page in a `docs` directory, plus a test that checks that
+/// every page is covered.
 macro_rules! pages {
     ($module:ident in $dir:literal: $($name:ident)*) => {
         mod $module {

@@ -65,8 +65,9 @@ fn code(text: &str) -> impl Iterator<Item = &str> {
     })
 }
 
-/// The top-level modules that a file names: `crate::a::b`, `crate::{a, c::d}`, or enough `super::`
-/// to reach the root. `depth` is the number of modules between the root and the file's items.
+/// The top-level modules that a file refers to through `crate::a::b`, `crate::{a, c::d}`, or a
+/// chain of `super::` that reaches the crate root. `depth` is the number of modules between the
+/// root and the file's items.
 fn named_modules(text: &str, depth: usize) -> BTreeSet<String> {
     let code: Vec<&str> = code(text).collect();
     let code = code.join(" ").replace(&"super::".repeat(depth), "crate::");

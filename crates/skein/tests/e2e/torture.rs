@@ -1,5 +1,5 @@
-//! Torture tests: the real binary on a real disk is killed under load, damaged at rest, and runs
-//! out of space.
+//! Torture tests, which run the real binary on a real disk. They kill it under load, corrupt its
+//! data at rest, and fill its disk.
 //!
 //! Each test has a short form, which runs by default, and a long one, described in
 //! `docs/TESTING.md`. All random numbers come from `SKEIN_SEED`, which a failing test prints. The

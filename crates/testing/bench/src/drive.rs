@@ -121,8 +121,8 @@ impl ThreadShared {
 ///
 /// # Errors
 ///
-/// Returns the errors of [`Target::connect`], [`BenchError::Start`] and [`BenchError::LostThread`].
-/// In that case there are no results.
+/// Returns [`BenchError::Start`], [`BenchError::LostThread`], or any error from
+/// [`Target::connect`]. A failed run produces no results.
 pub async fn drive<T: Target>(plan: &Plan, target: &T) -> Result<Tally, BenchError> {
     let threads = plan.threads.clamp(1, plan.clients.max(1));
     let taken = Arc::new(AtomicU64::new(0));
@@ -177,7 +177,7 @@ pub(crate) fn spawn(
     Ok(())
 }
 
-/// Runs the clients of one thread: `thread` out of `threads`.
+/// Runs the clients assigned to thread number `thread`, out of `threads` threads in total.
 async fn run_thread<T: Target>(
     plan: Plan,
     target: T,
@@ -279,7 +279,7 @@ impl<C: Client> Worker<C> {
         }
     }
 
-    /// Open loop: takes the next arrival that is due, however late.
+    /// Open loop: takes the next scheduled request that is due, no matter how overdue it is.
     async fn run_open(mut self, queue: Arc<Queue>) {
         while let Ok(permit) = queue.gate.acquire().await {
             permit.forget();

@@ -3,8 +3,8 @@
 use std::io;
 use std::path::PathBuf;
 
-/// The reason why a benchmark could not run, or its results could not be saved. Rows written so far
-/// remain.
+/// The reason why a benchmark could not run or its results could not be saved. Any rows already
+/// written remain in the table.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum BenchError {

@@ -1,9 +1,9 @@
-//! A benchmark target for one or more Skein servers. Each client has its own HTTP/1.1 connection
-//! with one request at a time, or the clients share a few connections.
+//! A benchmark target for one or more Skein servers. Either each client has its own HTTP/1.1
+//! connection and sends one request at a time, or the clients share a few connections.
 //!
-//! This code uses sockets directly. A general HTTP client costs several microseconds more per
-//! request, at the expense of the server under test, which shares the machine. [`crate::cell`] uses
-//! the general client.
+//! This code uses sockets directly. A general-purpose HTTP client needs several more microseconds
+//! per request, which takes CPU time away from the server under test on the same machine.
+//! [`crate::cell`] uses the general-purpose client.
 
 use crate::drive::{Client, Target};
 use crate::error::BenchError;
@@ -53,7 +53,8 @@ impl HttpTarget {
     ///
     /// # Errors
     ///
-    /// Returns [`BenchError::Url`], and [`BenchError::Connect`] if a host name is unknown.
+    /// Returns [`BenchError::Url`] if a URL is invalid, or [`BenchError::Connect`] if a hostname
+    /// cannot be resolved.
     pub async fn resolve(urls: &[String], table: &str) -> Result<Self, BenchError> {
         let mut endpoints = Vec::new();
         for url in urls {
@@ -282,8 +283,8 @@ impl HttpClient {
         }
     }
 
-    /// Like [`HttpClient::exchange`], but always on the client's own connection. Reconnects if the
-    /// last request left no usable one.
+    /// Like [`HttpClient::exchange`], but always uses the client's dedicated connection. Reconnects
+    /// if the previous request left that connection unusable.
     async fn exchange_alone(&mut self, mut sink: impl FnMut(&[u8])) -> Result<Head, Failure> {
         let mut stream = match self.connection.take() {
             Some(stream) => stream,

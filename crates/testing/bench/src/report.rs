@@ -45,8 +45,8 @@ pub struct Report {
     pub seed: u64,
     /// Scheduled arrivals per second. `None` for a closed loop.
     pub rate: Option<u64>,
-    /// `rate` as a percentage of the rate that the same clients reached in the previous run. `None`
-    /// if the user set the rate, or if there is none.
+    /// `rate` as a percentage of the throughput that the same clients reached in the previous run.
+    /// `None` if the user set the rate explicitly, or if the run is closed-loop.
     pub load_percent: Option<u64>,
     /// Seconds from the start of the first counted operation to the end of the last one.
     pub seconds: f64,
@@ -165,7 +165,8 @@ impl Report {
     }
 }
 
-/// Formats a number with three significant digits, or as a whole number if it has more.
+/// Formats a number to three significant digits, or as an integer if its integer part has more than
+/// three digits.
 fn rounded(value: f64) -> String {
     let digits = match value {
         v if v >= 100.0 => 0,

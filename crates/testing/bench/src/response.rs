@@ -119,7 +119,7 @@ impl ResponseReader {
         Ok((used, Some(head)))
     }
 
-    /// Handles EOF. Returns the current response if EOF is a valid end for it, or `None` if no
+    /// Handles EOF. Returns the current response if EOF validly terminates it, or `None` if no
     /// response has started.
     pub fn finish(&mut self) -> Result<Option<Head>, ResponseError> {
         match (self.head.take(), self.body) {

@@ -7,8 +7,9 @@ const NANOS: u128 = 1_000_000_000;
 
 /// The arrivals of one thread: numbers `first`, `first + stride`, `first + 2 stride`, …
 ///
-/// Arrival `k` of the run is due `k / rate` seconds after the start. All times are computed from
-/// `k` with integers instead of adding up periods, so that long runs do not drift.
+/// Arrival `k` of the run is due `k / rate` seconds after the start. Each time is computed directly
+/// from `k` in integer arithmetic, rather than by adding up periods, so that long runs do not
+/// drift.
 #[derive(Clone, Copy, Debug)]
 pub struct Arrivals {
     per_second: u64,

@@ -33,7 +33,7 @@ pub struct Done {
 }
 
 impl Done {
-    /// Returns this result if it has `rows` rows, and otherwise a failure.
+    /// Returns this result if it has exactly `rows` rows, or a failure otherwise.
     pub fn counting(self, rows: u64) -> Outcome {
         if self.rows == rows { Ok(self) } else { Err(Failure::Named("wrong number of rows")) }
     }
@@ -52,7 +52,7 @@ pub struct Tally {
     /// Latencies of successful operations in nanoseconds, with three significant digits.
     pub latency: Histogram<u64>,
     /// Failed operations by kind. Their latencies are not recorded, because quick rejections would
-    /// improve the percentiles.
+    /// make the percentiles look better than they are.
     pub failures: BTreeMap<Failure, u64>,
     /// Rows read by ranges and scans.
     pub rows: u64,
@@ -86,7 +86,7 @@ impl Tally {
     }
 
     /// Records an operation that was due at `due`, was sent at `start` (not before `due`) and ended
-    /// at `end`. Its latency counts from `due`.
+    /// at `end`. Its latency is measured from `due`.
     pub fn record(&mut self, due: Instant, start: Instant, end: Instant, outcome: Outcome) {
         self.first_start = Some(self.first_start.map_or(start, |first| first.min(start)));
         match outcome {

@@ -10,8 +10,8 @@ use std::collections::BTreeMap;
 /// dropped. Also restores the timestamps of tombstones that reads no longer returned. Returns the
 /// number of missing versions.
 ///
-/// For each row only the oldest versions may be missing. A missing version that is newer than a
-/// stored version is data loss.
+/// Only a row's oldest versions may be missing. If a missing version is newer than a stored
+/// version, data has been lost.
 pub fn restore(history: &mut History, truth: &mut Truth) -> u64 {
     let mut written: BTreeMap<(Row, TxClock), Option<_>> = BTreeMap::new();
     for merged in history.transactions().values() {

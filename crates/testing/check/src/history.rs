@@ -119,7 +119,7 @@ pub enum Asked {
 /// The response to a call.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum CallResult {
-    /// A read found this version; timestamp 0 and no value for a row never written.
+    /// The version that a read found. A row that was never written has timestamp 0 and no value.
     Found {
         /// The timestamp at which the row was read.
         read_time: TxClock,
@@ -161,7 +161,7 @@ pub struct Call {
     pub client: u64,
     /// When the call started.
     pub invoked: Moment,
-    /// When the response arrived; [`Moment::MAX`] if none did.
+    /// When the response arrived, or [`Moment::MAX`] if there was no response.
     pub answered: Moment,
     /// The request.
     pub asked: Asked,

@@ -10,7 +10,7 @@
 
 use std::collections::BTreeSet;
 
-/// A version of the row; timestamp 0 for a row never written.
+/// A version of the row. The timestamp is 0 if the row has never been written.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
 pub struct Version {
     /// The timestamp of the write on the row's own clock.
@@ -34,8 +34,8 @@ pub enum Action {
         /// The timestamp of the write, or of the version found.
         result: Result<u64, u64>,
     },
-    /// A write that requires the row to have no value. Holds the write's timestamp, or `None` if it
-    /// found a value.
+    /// A write that requires the row to have no value. Holds the write's timestamp, or `None` if
+    /// the row already had a value.
     Create(Option<u64>),
     /// A write that required an existing value but found none. The checker can no longer determine
     /// whether the row had been deleted or had never been written.
@@ -97,8 +97,8 @@ pub fn check(calls: &[RowCall]) -> Result<(), String> {
         (0..calls.len()).filter_map(|n| Some((calls[n].action.written()?, n))).collect();
     writes.sort();
     let mut writes = writes.into_iter().peekable();
-    // The pending calls, ordered by the time of their responses. No call can be applied before one
-    // that returned before it started.
+    // The pending calls, ordered by response time. If call A returned before call B started, B
+    // cannot be applied before A.
     let mut waiting: BTreeSet<(u64, usize)> = (0..calls.len()).map(|n| (calls[n].answered, n)).collect();
     // The pending calls that can be applied next: no pending call returned before they started.
     let mut open: Vec<usize> = Vec::new();

@@ -35,8 +35,8 @@ pub fn check(history: &History, truth: &Truth) -> Result<(), Violation> {
     Ok(())
 }
 
-/// The effect of the transaction on the row, or what it observed there, if the response reveals it
-/// for this single row.
+/// What the transaction did to the row or observed about it, if the response reveals this for the
+/// individual row.
 fn action(merged: &Merged<'_>, change: &Change, forgets: bool) -> Option<Action> {
     let single = merged.changes.len() == 1;
     match (merged.answer?, change, merged.demand) {

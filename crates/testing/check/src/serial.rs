@@ -8,7 +8,7 @@
 //!
 //! * A version comes after the one that it replaces.
 //! * The reader of a version comes after its writer, and before the writer of the next version.
-//! * An operation that started after another one returned comes after it.
+//! * If operation A returned before operation B started, B comes after A.
 //!
 //! Reads and scans with a given timestamp or maximum age guarantee only what [`super::reads`]
 //! checks, so they are omitted.
@@ -149,7 +149,7 @@ pub fn check(history: &History, truth: &Truth) -> Result<(), Violation> {
                 CallResult::Scanned { until, rows, complete },
             ) => {
                 order.after.push(Vec::new());
-                // An incomplete scan says nothing about the rows after its last one.
+                // An incomplete scan says nothing about rows beyond the last row that it returned.
                 let last = if *complete { None } else { Some(rows.last().map(|(key, ..)| key)) };
                 let shown = truth.rows().filter(|row| {
                     row.table == *table

@@ -322,7 +322,7 @@ fn a_scan_that_shows_a_write_without_one_that_had_ended_before_it_is_noticed() {
 
 #[test]
 fn a_read_that_misses_more_than_it_may_is_noticed() {
-    // Written at moment 10 and acknowledged at 15; reads at 20, 30 and so on.
+    // The write starts at moment 10 and is acknowledged at 15. The reads start at 20, 30 and so on.
     story().written(1, "a", 10).read_within(5, 9, 0, None).fine();
     story().written(1, "a", 10).read_within(4, 9, 0, None).wrong("was acknowledged more than");
     story().written(1, "a", 10).read_within(4, 11, 10, Some(1)).fine();

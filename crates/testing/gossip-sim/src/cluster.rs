@@ -34,7 +34,7 @@ pub struct Broadcast {
     pub hops: u8,
     /// The number of peers reached.
     pub count: usize,
-    /// Duplicate deliveries to peers that were not restarted in between.
+    /// Duplicate deliveries, excluding those where the peer restarted between the two deliveries.
     pub again: usize,
     reached: Vec<u64>,
 }
@@ -86,7 +86,7 @@ pub struct Answer {
 /// A set of simulated peers and their statistics. By default, the peers run Skein's gossip
 /// protocol.
 pub struct Cluster<P: Subject = GossipPeer> {
-    /// The underlying simulation, for operations that are not offered here.
+    /// The underlying simulation, for operations that `Cluster` does not expose.
     pub sim: Sim<P>,
     /// Links closed because of failures; recorded after [`Cluster::watch_drops`].
     pub drops: Vec<Dropped>,
@@ -397,7 +397,8 @@ impl<P: Subject> Cluster<P> {
         self.up_since[node.index()]
     }
 
-    /// The overlay of the live peers, and the node of each vertex. Links to dead peers are omitted.
+    /// Returns the overlay graph of the live peers, and the mapping from vertices to nodes. Links
+    /// to dead peers are omitted.
     pub fn graph(&self) -> (Graph, Vec<Node>) {
         let live = self.live();
         let mut numbers = vec![u32::MAX; self.sim.len()];
@@ -428,9 +429,9 @@ impl<P: Subject> Cluster<P> {
         self.graph().0.components()
     }
 
-    /// The time in microseconds in which a flood from `origin` over the current links would reach
-    /// the last peer. This is the lower bound for any broadcast. Only peers that `counts` accepts
-    /// are considered.
+    /// How long a flood from `origin` over the current links would take to reach the last peer, in
+    /// microseconds. This is a lower bound for any broadcast. Only peers for which `counts` returns
+    /// true are considered.
     pub fn bound(&self, origin: Node, counts: impl Fn(Node) -> bool) -> u64 {
         let (graph, live) = self.graph();
         let Some(source) = live.iter().position(|node| *node == origin) else { return 0 };

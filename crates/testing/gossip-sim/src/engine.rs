@@ -1,12 +1,13 @@
 //! A discrete-event simulation of peers, connections and in-flight messages, for any [`Protocol`].
 //! The same seed always produces a byte-identical history.
 //!
-//! The transport model: messages between two peers arrive whole and in order while their connection
-//! lasts. The first message to a peer without a connection dials, which takes one round trip before
-//! the message itself leaves. A dial to a dead peer is refused after that round trip or gets no
-//! response, depending on how the peer was killed ([`Death`]). A connection to a dead peer is reset
-//! at once, or silent until the transport gives up. Whether the other end is dead is decided when
-//! the dial starts, not when it arrives; the error is at most the one-way latency.
+//! In the transport model, messages between two peers arrive intact and in order for as long as
+//! their connection lasts. Sending to a peer with no open connection triggers a dial, which delays
+//! the message by one round trip. A dial to a dead peer is either refused after that round trip or
+//! gets no response, depending on how the peer was killed ([`Death`]). An existing connection to a
+//! dead peer is either reset immediately or goes silent until the transport times out. The
+//! simulator checks whether the remote peer is dead when the dial starts, not when it arrives,
+//! which introduces a timing error of at most the one-way latency.
 
 use crate::network::{Delays, Network, micros};
 use connections::Connections;
@@ -180,7 +181,7 @@ impl<P: Protocol> Sim<P> {
         Some(result)
     }
 
-    /// Processes all events up to and including `until`, and advances the time to it.
+    /// Processes all events up to and including `until`, then advances the clock to `until`.
     pub fn run_until(&mut self, until: Time) {
         while let Some((at, pending)) = self.traffic.wheel.pop(until.0) {
             self.traffic.now = Time(at);
@@ -409,8 +410,8 @@ impl<P: Protocol> Sim<P> {
 
     fn arm(&mut self, node: Node) {
         let Some(at) = self.peers[node.index()].as_ref().and_then(P::next_deadline) else { return };
-        // A deadline in the past fires next, but at least a microsecond later, to rule out an
-        // endless loop.
+        // A deadline in the past fires as soon as possible, but no earlier than one microsecond
+        // from now, to prevent an infinite loop.
         let at = at.0.max(self.traffic.now.0 + 1);
         if at < self.armed[node.index()] {
             self.armed[node.index()] = at;

@@ -1,5 +1,5 @@
-//! A benchmark of the simulation engine alone: flooding over a random graph, by peers that do
-//! almost nothing.
+//! Benchmarks the simulation engine in isolation, using minimal peers that flood messages over a
+//! random graph.
 
 use crate::engine::{Event, Io, Node, Protocol, Sim};
 use crate::graph::Graph;

@@ -24,8 +24,8 @@ const NET: u32 = 10 << 24;
 const NODE_BITS: u32 = 24;
 const NODE_MASK: u64 = (1 << NODE_BITS) - 1;
 
-/// A peer's ID and address. The upper bits of the ID look random, the lower ones are the node's
-/// number.
+/// A peer's ID and address. The upper bits of the ID are pseudorandom, and the lower bits hold the
+/// node number.
 pub fn peer_of(node: Node) -> Peer {
     let id = mix(u64::from(node.0)) & !NODE_MASK | u64::from(node.0);
     Peer { id: HostId(id), addr: addr_of(node) }
@@ -112,7 +112,7 @@ impl GossipPeer {
             }
         }
         if let Err(refused) = &result {
-            // The name of the reason, without its details.
+            // Keep only the name of the rejection reason, without its details.
             let reason = format!("{refused:?}");
             let reason = reason.split([' ', '{']).next().unwrap_or_default().to_owned();
             *world.refused.entry(reason).or_default() += 1;

@@ -7,7 +7,8 @@ use std::collections::BinaryHeap;
 /// A graph with [`Graph::len`] vertices, numbered from 0.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Graph {
-    /// The index of each vertex's first neighbour in `neighbours`, and the total at the end.
+    /// The index of each vertex's first neighbour in `neighbours`. A final entry holds the total
+    /// length.
     starts: Vec<u32>,
     neighbours: Vec<u32>,
 }
@@ -121,8 +122,8 @@ impl Graph {
         sizes
     }
 
-    /// The mean length of shortest paths in links, from `samples` random sources to all vertices
-    /// that they reach; 0 if they reach none.
+    /// The mean shortest-path length, in hops, from `samples` random sources to every vertex
+    /// reachable from them. Returns 0 if no other vertex is reachable.
     pub fn mean_path(&self, samples: usize, rng: &mut impl Rng) -> f64 {
         let (mut sum, mut reached) = (0_u64, 0_u64);
         let mut seen = vec![u32::MAX; self.len()];
@@ -148,9 +149,9 @@ impl Graph {
         if reached == 0 { 0.0 } else { sum as f64 / reached as f64 }
     }
 
-    /// The time in microseconds at which a flood from `source` reaches each vertex; `None` if it
-    /// does not. This is the shortest path by `delay(from, to)`, so no broadcast over these links
-    /// is faster.
+    /// The time in microseconds at which a flood from `source` reaches each vertex, or `None` for
+    /// an unreachable vertex. These are shortest paths weighted by `delay(from, to)`, so no
+    /// broadcast over these links can be faster.
     pub fn flood(&self, source: u32, delay: impl Fn(u32, u32) -> u64) -> Vec<Option<u64>> {
         let mut best: Vec<Option<u64>> = vec![None; self.len()];
         let mut queue = BinaryHeap::new();

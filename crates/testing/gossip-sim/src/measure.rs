@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 
 macro_rules! measures {
     ($($(#[doc = $doc:literal])+ $variant:ident, $name:literal, $text:literal, $unit:literal;)+) => {
-        /// A quantity that a scenario measures. The names are those in scenario files.
+        /// A quantity that a scenario measures. The names match those used in scenario files.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Deserialize, Serialize)]
         #[serde(rename_all = "snake_case")]
         pub enum Measure {
@@ -81,7 +81,8 @@ measures! {
     NoticedP99, "noticed_p99", "silent death noticed, 99th percentile", "s";
     /// False positives: links to live peers that were closed as dead during the measurement.
     FalseAlarms, "false_alarms", "links to the living dropped meanwhile", "";
-    /// The number of broadcasts until the slow peers no longer delay the delivery to others.
+    /// The number of broadcasts it takes before the slow peers stop delaying delivery to other
+    /// peers.
     RoutedAround, "routed_around", "slow peers routed around after messages", "";
     /// The fraction of broadcasts that reached every stable peer.
     StableReached, "stable_reached", "broadcasts that reach every stable peer", "";
@@ -98,7 +99,8 @@ measures! {
     /// The node attribute traffic to and from a peer after its isolation ends, divided by the bytes
     /// that it missed.
     CatchUpRatio, "catch_up_ratio", "bytes of catching up ÷ bytes missed", "×";
-    /// Seconds until the isolated peer had all node attributes of the other peers.
+    /// Seconds until the previously isolated peer has caught up on all the other peers' node
+    /// attributes.
     CatchUp, "catch_up", "caught up after", "s";
     /// The fraction of query results that were exactly correct.
     QueryExact, "query_exact", "exact query results", "";

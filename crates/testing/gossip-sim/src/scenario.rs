@@ -100,7 +100,7 @@ impl From<DeathFile> for Death {
 #[derive(Clone, Debug, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Phase {
-    /// All peers join, by default through the first. Measures `last_in`.
+    /// All peers join, by default through the first peer. Measures `last_in`.
     Join(Join),
     /// Lets the simulation run for a while.
     Settle(Wait),
@@ -113,7 +113,7 @@ pub enum Phase {
     /// Time passes without activity. Measures `idle_bytes`, `idle_bytes_with_heartbeats`,
     /// `state_growth`.
     Idle(Wait),
-    /// Some peers die at once. Measures `one_component`, `connected`, `delivered`.
+    /// Some peers die simultaneously. Measures `one_component`, `connected`, `delivered`.
     Kill(Kill),
     /// Some peers die silently. Measures `noticed_p50`, `noticed_p99`, `false_alarms`.
     Silence(Silence),
@@ -181,7 +181,7 @@ pub struct Broadcasts {
     /// Whether to use origins that have not sent a broadcast before.
     #[serde(default)]
     pub fresh: bool,
-    /// Whether the phase is measured; otherwise it only warms up the trees.
+    /// Whether the phase is measured. An unmeasured phase only warms up the broadcast trees.
     #[serde(default = "yes")]
     pub measured: bool,
     /// The size of each payload in bytes.
@@ -228,7 +228,7 @@ pub struct Slow {
     pub peers: Count,
     /// The extra latency for every message to or from a slow peer.
     pub extra: Wait,
-    /// The number of broadcasts that one origin sends afterwards.
+    /// The number of broadcasts that a single origin sends after the peers have been slowed down.
     #[serde(default = "twenty")]
     pub rounds: Count,
     /// The interval between these broadcasts.
@@ -281,7 +281,7 @@ pub struct Partition {
     /// The duration.
     #[serde(rename = "for")]
     pub length: Wait,
-    /// How long to wait afterwards for a single component.
+    /// How long to wait, after the partition ends, for the overlay to become a single component.
     #[serde(default = "two_minutes")]
     pub within: Wait,
 }

@@ -86,8 +86,8 @@ pub trait Subject: Protocol<Report = Report> {
     fn class(kind: u8) -> Class;
 }
 
-/// The payload of broadcast `number`: the number, padded with zeros to `bytes` bytes, but at least
-/// four.
+/// Builds the payload of broadcast `number`, which is that number padded with zeros to a length of
+/// `bytes`. The payload is always at least four bytes long.
 pub fn payload(number: u32, bytes: usize) -> Bytes {
     let mut payload = BytesMut::with_capacity(bytes.max(4));
     payload.put_u32_le(number);
@@ -95,7 +95,8 @@ pub fn payload(number: u32, bytes: usize) -> Bytes {
     payload.freeze()
 }
 
-/// The number in a payload from [`payload`]; `None` if it is too short.
+/// Extracts the broadcast number from a payload built by [`payload`]. Returns `None` if the payload
+/// is too short.
 pub fn number(payload: &[u8]) -> Option<u32> {
     payload.first_chunk().map(|bytes| u32::from_le_bytes(*bytes))
 }

@@ -22,7 +22,7 @@ const LEVELS: usize = 6;
 const CHUNK: usize = 32;
 /// A sentinel meaning "no chunk".
 const NONE: u32 = u32::MAX;
-/// The number of empty chunks whose memory is kept, in addition to one per used chunk.
+/// The number of empty chunks kept allocated for reuse, on top of one spare for each chunk in use.
 const SPARE: usize = 64;
 
 /// Events with their times, in the order of insertion.
@@ -292,10 +292,10 @@ impl<T> Wheel<T> {
         level.occupied[slot / 64] |= 1 << (slot % 64);
     }
 
-    /// Advances to the next occupied slot of the lowest wheel that has one, and distributes its
-    /// events over the levels below. Called when the current slot is empty. Equal times keep their
-    /// order, because a slot is distributed before any event can be inserted directly at its
-    /// target.
+    /// Advances to the next occupied slot in the lowest non-empty wheel, and redistributes its
+    /// events to the levels below. Called when the current slot is empty. Events with equal times
+    /// stay in order, because a slot is redistributed before any new event can be inserted directly
+    /// into the destination slots.
     fn turn(&mut self, until: u64) -> bool {
         for level in 1..LEVELS {
             let shift = level as u32 * BITS;

@@ -45,7 +45,7 @@ const NOTES: TableId = TableId(22);
 const STOCKS: [(&str, u64); 2] = [("apples", 25), ("pears", 10_000)];
 /// Two rows. A call reads both, and sets one of them to the greater value plus one.
 const PAIR: [&str; 2] = ["left", "right"];
-/// The number of workers on a peer that has any.
+/// The number of workers on each peer that has workers.
 const WORKERS: u64 = 8;
 
 /// The plan for a seed. For every tenth seed, the clocks of the whole cell are wrong for a while.
@@ -173,7 +173,7 @@ impl System for CellWithApp {
     }
 }
 
-/// A machine that starts no workers and reaches no other servers.
+/// A stub machine that neither starts workers nor contacts other servers.
 struct NoProcesses;
 
 impl Platform for NoProcesses {

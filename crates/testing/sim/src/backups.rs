@@ -1,6 +1,6 @@
-//! Tests backup and restore under fault injection. Any peer may write a backup at any time, and may
-//! die while it does. At the end, each point-in-time restore counts as a scan, so the checkers
-//! compare it with what clients did.
+//! Tests backup and restore under fault injection. Any peer may start a backup at any time, and may
+//! crash partway through. At the end, each point-in-time restore is recorded as a scan, so that the
+//! checkers compare it with the clients' history.
 
 use super::shared::Shared;
 use super::system::Peer;
@@ -36,7 +36,8 @@ impl<P: Peer> Client<P> {
             progress: &|_| (),
         };
         let done = Box::pin(async {
-            // Pin the history in only a minority of runs, so that it can expire in the others.
+            // Pin the history in only a minority of runs, so that it can expire in the remaining
+            // runs.
             if choice == 0 && self.shared.plan.seed.is_multiple_of(3) {
                 return job.run(true).await.map(drop);
             }
@@ -81,7 +82,8 @@ pub async fn check_backups(shared: &Shared) -> Result<(), BackupError> {
     Ok(())
 }
 
-/// Checks that a restore contains the outcomes of exactly the commits up to its timestamp.
+/// Checks that a restore contains the outcome of every commit up to the restore timestamp, and of
+/// no other commit.
 async fn check_outcomes(shared: &Shared, snapshot: &Snapshot) -> Result<(), BackupError> {
     let rows = restored(snapshot, OUTCOMES).await?.into_iter();
     let outcomes: BTreeMap<_, _> = rows.map(|row| (TxId::from_be_bytes(&row.key), row.time)).collect();

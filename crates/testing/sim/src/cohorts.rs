@@ -1,8 +1,9 @@
-//! Deterministic simulation of replicated cohorts only: the real log, Raft, rows and transport of
-//! each peer, with a fake catalog, which is a map that no fault affects.
+//! Deterministic simulation of replicated cohorts in isolation. Each peer runs the production log,
+//! Raft, row storage and transport code. The catalog is a fake: a simple map that is unaffected by
+//! faults.
 //!
-//! This simulation finds bugs below the cell layer without the cell's routing and catalog, and
-//! works independently of them.
+//! This simulation finds bugs below the cell layer, and does not depend on the cell's routing or
+//! catalog.
 
 mod board;
 mod requests;

@@ -11,7 +11,7 @@ use std::time::Duration;
 /// The path of every peer's data directory.
 pub const DATA_DIRECTORY: &str = "/simulated";
 
-/// Attaches, drains and rebalances until the faults end.
+/// Attaches, drains and rebalances drives until fault injection ends.
 pub async fn shuffle(cell: Cell, machine: Machine, seed: u64) {
     let mut rng = Rng::new(seed).fork("drives", 0);
     loop {

@@ -1,8 +1,8 @@
 //! Deterministic simulation of geo-replication: two or three whole cells in a replication group.
 //!
-//! The seed chooses a scenario (story), the sizes of the cells, and the faults. The scenario is a
-//! future that the run polls between two steps of the network. It acts through jobs that run on
-//! peers.
+//! The seed determines the scenario (story), the cell sizes and the faults. The scenario is a
+//! future that the simulator polls between network steps, and it acts on the cells by running jobs
+//! on their peers.
 
 macro_rules! ensure {
     ($holds:expr, $($why:tt)+) => {

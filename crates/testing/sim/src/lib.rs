@@ -1,8 +1,8 @@
-//! A deterministic simulation of the whole cell: the real code of three to seven peers on a
-//! simulated network, disks and clocks, all driven by one seed.
+//! A deterministic simulation of the whole cell. Three to seven peers run the production code with
+//! a simulated network, simulated disks and simulated clocks, all driven by one seed.
 //!
 //! * [`rng`]: all random numbers, in independent streams.
-//! * [`trace`]: a hash of all events, which is the same for two runs of one seed.
+//! * [`trace`]: a hash of all events, which is identical for runs with the same seed.
 //! * [`net`]: adapts the [turmoil](https://docs.rs/turmoil) network to the transport.
 //! * [`machine`]: the parts of a server that outlive a process: drives and a wall clock that may be
 //!   wrong.
@@ -21,8 +21,8 @@
 //! * [`shared`]: state shared by those modules; [`panics`]: detects task panics.
 //! * [`tally`]: counts events; a run in which too little happens counts as failed.
 //! * [`say!`]: prints a line.
-//! * [`world`]: a run; [`process`]: runs each seed in a process of its own, so that it always has
-//!   the same result.
+//! * [`world`]: a single run; [`process`]: runs each seed in a separate process, so that a seed
+//!   always gives the same result.
 #![forbid(unsafe_code)]
 
 pub mod apps;

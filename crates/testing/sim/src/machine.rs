@@ -47,7 +47,7 @@ impl Clock {
         self.offset.fetch_add(micros, Ordering::Relaxed);
     }
 
-    /// Sets the drift in parts per million, without a jump.
+    /// Sets the drift in parts per million, without making the clock jump.
     pub fn set_drift(&self, parts: i64) {
         let before = self.drift.swap(parts, Ordering::Relaxed);
         let now = self.now.load(Ordering::Relaxed) as i64;

@@ -1,7 +1,7 @@
-//! Fault injection: the nemesis (Jepsen's term) starts and heals faults, as the seed determines.
+//! Fault injection: the nemesis (Jepsen's term) injects and heals faults according to the seed.
 //!
-//! The nemesis is outside the simulated machines. Between two ticks it changes the network, the
-//! disks, the clocks, and which machines run.
+//! The nemesis runs outside the simulated machines. Between ticks, it manipulates the network,
+//! disks and clocks, and starts and stops machines.
 
 mod losses;
 mod rollback;
@@ -181,8 +181,8 @@ impl<S: System> Nemesis<S> {
         }
     }
 
-    /// Ends faults that are due, and restarts machines and processes where necessary. Injects no
-    /// new faults, except for those already in preparation.
+    /// Heals expired faults, and restarts machines and processes where necessary. Injects no new
+    /// faults, except for those already being prepared.
     pub fn nurse(&mut self, sim: &mut turmoil::Sim<'_>) {
         self.end_what_is_due(sim);
         let ended: Vec<usize> = std::mem::take(&mut *self.shared.ended.borrow_mut()).into_iter().collect();
@@ -317,7 +317,8 @@ impl<S: System> Nemesis<S> {
         self.say(&format!("{} (peer-{victim}, {lasting} ms)", fault.name()));
         match fault {
             Fault::PowerLoss | Fault::Kill => {
-                // Usually keep a majority running, otherwise little would happen.
+                // Usually keep a majority running, because the cell makes little progress without
+                // one.
                 if self.peers() <= 2 * (self.down.len() + 1) && !self.rng.one_in(4) {
                     return false;
                 }
@@ -499,9 +500,9 @@ impl<S: System> Nemesis<S> {
         true
     }
 
-    /// Cuts links between the hosts of a cohort, in both directions or in one. A majority of them
-    /// stays connected. Usually the leader is not in that majority, but still reaches some of its
-    /// members.
+    /// Cuts links between a cohort's hosts, in one or both directions. A majority of the hosts
+    /// stays connected. The leader is usually outside that majority, but can still reach some hosts
+    /// in it.
     fn cut_links(&mut self, sim: &mut turmoil::Sim<'_>, lasting: u64) -> bool {
         let atlas = self.shared.atlas.borrow().clone();
         let most = atlas.cohorts.iter().map(|cohort| cohort.origin().len()).max().unwrap_or(0);
@@ -615,7 +616,7 @@ impl<S: System> Nemesis<S> {
         self.shared.atlases.borrow_mut()[index] = None;
         self.shared.digests.borrow_mut()[index] = None;
         self.shared.orders.borrow_mut()[index].clear();
-        // Take the disk's state first, so that the dying process cannot change it any more.
+        // Capture the disk's state first, so that the dying process can no longer change it.
         let seed = self.rng.draw();
         let mut machines = self.shared.machines.borrow_mut();
         match power {

@@ -10,7 +10,7 @@ skein_model::named! {
     /// The kinds of faults.
     #[derive(PartialOrd, Ord)]
     Fault {
-        /// A machine loses power, and all data that was not synced.
+        /// A machine loses power, and all of its unsynced data is lost.
         PowerLoss = "power loss",
         /// A process is killed. Everything it wrote is still there.
         Kill = "kill",
@@ -44,7 +44,7 @@ skein_model::named! {
         FullDisk = "full disk",
         /// A wall clock jumps.
         ClockJump = "clock jump",
-        /// A wall clock is wrong by an hour to a year for a while, and then corrected.
+        /// A wall clock is temporarily off by between an hour and a year, and is then corrected.
         ClockOff = "clock off for a while",
         /// A wall clock runs fast or slow.
         ClockDrift = "clock drift",
@@ -169,7 +169,7 @@ fn exposing(bug: Bug) -> Option<&'static [Fault]> {
 pub enum ClockErrors {
     /// One peer at a time.
     Single,
-    /// Most peers at once, as if their time source were wrong.
+    /// Most peers' clocks shift simultaneously, as if their time source were wrong.
     Common,
 }
 
@@ -239,7 +239,8 @@ impl Plan {
         let mut chaos_millis = rng.between(20, 40) * 1000;
         // This leaves time for every kind of fault to occur once, and for some to repeat.
         let pause_max = chaos_millis / (2 * faults.len() as u64 + 2).max(12);
-        // While a machine loses data, no other faults happen, so extend the run.
+        // Extend the run, because no other faults are injected while a data-loss fault is in
+        // progress.
         let forgets = |fault: &&Fault| matches!(fault, Fault::Torn | Fault::OlderCopy);
         let kinds = faults.iter().filter(forgets).count();
         chaos_millis += 15_000 * kinds as u64;
@@ -271,7 +272,7 @@ impl Plan {
         self.seed % 4 == 3 && !seeks_another && self.rollback.is_none()
     }
 
-    /// Random hosts for a cohort: an odd number of the machines.
+    /// Picks an odd number of machines at random to host a cohort.
     pub fn hosts(rng: &mut Rng, peers: usize) -> BTreeSet<usize> {
         let size = match rng.below(10) {
             0 => 1,

@@ -1,5 +1,5 @@
-//! Fault scenarios (incidents) in which peers are rolled back to snapshots of their machines, or
-//! never return, while the peers with the newest writes are down for a long time.
+//! Fault scenarios (incidents) in which some peers are rolled back to machine snapshots or are lost
+//! permanently. Meanwhile, the peers with the newest writes stay down for a long time.
 //!
 //! Every incident leaves an intact copy of each acknowledged write, so the usual checkers apply
 //! unchanged: nothing may be lost, whether or not an operator must intervene. `nemesis/rollback.rs`

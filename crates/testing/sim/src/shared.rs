@@ -83,7 +83,7 @@ pub struct Shared {
     pub now: Arc<AtomicU64>,
     /// The current phase.
     pub phase: Cell<Phase>,
-    /// Whether the faults have ended. Clients continue for a while.
+    /// Whether the faults have ended. Clients keep running for a while afterwards.
     pub has_healed: Cell<bool>,
     /// The calls and responses of all clients.
     pub history: RefCell<History>,
@@ -211,7 +211,7 @@ impl Shared {
         self.now.load(Ordering::Relaxed)
     }
 
-    /// The time of a response that arrives now.
+    /// The end time to record for a call whose response arrives now.
     pub fn answered(&self) -> Moment {
         self.invoked() + self.plan.tick_millis * 1000
     }
@@ -239,8 +239,9 @@ impl Shared {
         self.history.borrow_mut().end(call, self.answered(), response);
     }
 
-    /// Records a timestamp at which other clients may read. Timestamp zero is ignored: a cohort
-    /// with no writes reports it while unable to write, but no history goes back that far.
+    /// Records a timestamp at which other clients may read. Zero is ignored, because no history
+    /// goes back that far. A cohort reports zero if it has never been written to and cannot
+    /// currently accept writes.
     pub fn saw_time(&self, time: TxClock) {
         if time == TxClock::ZERO {
             return;

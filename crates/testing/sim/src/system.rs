@@ -53,7 +53,7 @@ impl From<String> for NoStart {
 pub enum Trouble {
     /// The call definitely had no effect, and a retry may succeed.
     Nothing(String),
-    /// The requested history is older than the retention and has been discarded.
+    /// The requested history is beyond the retention period and has been discarded.
     Gone(String),
     /// The call may have had an effect, or may still have one.
     Unknown(String),
@@ -106,7 +106,7 @@ pub trait System: 'static {
     /// Starts a peer with the data on its machine.
     fn open(&self, place: Place) -> impl Future<Output = Result<Rc<Self::Peer>, NoStart>>;
 
-    /// Called when a machine has lost power, its process, or its disk.
+    /// Called when a machine loses power, its process dies, or its disk is lost.
     fn crashed(&self, machine: &Machine);
 
     /// Starts the clients for the peer on machine `index`.
@@ -247,7 +247,7 @@ pub trait Peer: 'static {
 pub enum KeyResponse {
     /// The key was written and has this version.
     Written(u64),
-    /// The key was not written, because it has this version.
+    /// The key was not written because of a version mismatch. Holds the key's current version.
     Is(u64),
 }
 

@@ -244,8 +244,8 @@ impl Peer for WholePeer {
             }
             _ => Box::pin(self.cell.scan(request, deadline)).await,
         };
-        // History may always be missing for the `SHELF` table, because purging the table discards
-        // it.
+        // History for the `SHELF` table may be missing in any run, because purging the table
+        // discards its history.
         let forgets = self.forgets || table == SHELF;
         Ok(Box::new(Rows(scan.map_err(|error| trouble(error, forgets))?, forgets)))
     }
@@ -371,7 +371,8 @@ impl Peer for WholePeer {
     }
 
     async fn digests(&self) -> Result<Vec<Digest>, Trouble> {
-        // Everything has healed, so no peer may have an alert. Only the clocks may still be wrong.
+        // All faults have healed, so no peer should have an alert. Clock alerts are exempt, because
+        // the clocks may still be wrong.
         let of_clocks = [AlertKind::ClockOff, AlertKind::TimesAhead];
         let mut alerts = self.cell.alerts().list().into_iter().filter(|it| !of_clocks.contains(&it.kind));
         if let Some(alert) = alerts.next() {
@@ -444,7 +445,8 @@ fn found(row: ScanRow) -> Result<Found, Trouble> {
     Ok((key, time, checked(value, &info)?))
 }
 
-/// The bytes of a value. Fails the run if the version's recorded author is not its writer.
+/// Returns the bytes of a value. Fails the run if the version's recorded author is not the user who
+/// wrote it.
 fn checked(value: Option<Value>, info: &VersionInfo) -> Result<Option<Bytes>, Trouble> {
     let Some(value) = value else { return Ok(None) };
     match has_its_author(&value, info) {

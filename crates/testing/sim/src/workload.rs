@@ -257,8 +257,8 @@ impl<P: Peer> Client<P> {
         }
     }
 
-    /// Up to `max` distinct rows, either all from the same cohort (for any number of cohorts) or
-    /// from arbitrary cohorts.
+    /// Picks up to `max` distinct rows. They come either from arbitrary cohorts, or from a single
+    /// cohort regardless of how many cohorts the cell has.
     fn rows(&mut self, max: usize, draw: fn(&mut Self) -> Row) -> Vec<Row> {
         let mut rows = vec![draw(self)];
         if max == 1 {
@@ -441,7 +441,7 @@ impl<P: Peer> Client<P> {
         self.shared.end(caller, call, response);
     }
 
-    /// Retries any client's transaction, perhaps one that succeeded.
+    /// Retries a transaction sent by any client, even if it has already succeeded.
     async fn repeat(&mut self) {
         let Some(sent) = self.somebodys() else { return };
         let changes = sent.tx.ops.iter().filter_map(|op| {
@@ -620,9 +620,9 @@ impl Kind {
 
 /// Checks that the calls on catalog keys are linearizable.
 ///
-/// A write with an unknown outcome has no recorded version. Each version that was read but not
-/// returned by any successful write is therefore attributed to one of these writes, until none are
-/// left.
+/// A write with an unknown outcome has no recorded version. If a read saw a version that no
+/// successful write returned, the checker therefore attributes that version to a write with an
+/// unknown outcome, as long as any such writes remain unmatched.
 pub fn check_keys(keys: &super::shared::KeyCalls) -> Result<(), String> {
     for (key, calls) in keys {
         let mut lost: Vec<&linear::RowCall> = Vec::new();

@@ -37,7 +37,7 @@ const INCIDENT_MILLIS_MAX: u64 = 900_000;
 pub struct Outcome {
     /// The event counts.
     pub tally: Tally,
-    /// The hash of all events, which is the same for two runs of one seed.
+    /// The hash of all events, which is identical for runs with the same seed.
     pub trace: u64,
     /// The simulated time in ms.
     pub simulated_millis: u64,
@@ -47,7 +47,7 @@ pub struct Outcome {
 #[derive(Debug, Clone, thiserror::Error)]
 #[error("{why}")]
 pub struct Failure {
-    /// The violated guarantee, or what did not happen.
+    /// The guarantee that was violated, or the expected event that did not occur.
     pub why: String,
     /// The state when the run ended.
     pub outcome: Outcome,
@@ -419,7 +419,7 @@ fn has_enough_faults(shared: &Shared) -> bool {
     faults.len() <= 2 * faults.iter().filter(|fault| 0 < tally.get(fault.name())).count()
 }
 
-/// Compares what clients saw with the final data, and checks that enough happened.
+/// Compares what clients saw with the final data, and checks that the run had enough activity.
 fn judge<S: System>(shared: &Shared) -> Result<(), String> {
     let mut ending = shared.ending.borrow_mut();
     if 0 < shared.tally.borrow().get(Fault::Schema.name()) {

@@ -29,7 +29,7 @@ pub fn crate_dirs() -> Vec<PathBuf> {
 }
 
 /// Reports that all or part of the current test was skipped. `prerequisite` is a one-word name for
-/// what is missing. CI fails unless it is listed in `.ci/allowed-skips`.
+/// what is missing. CI fails unless that name is listed in `.ci/allowed-skips`.
 pub fn skip(prerequisite: &str, why: impl Display) {
     let (thread, why) = (std::thread::current(), why.to_string().replace('\n', " "));
     let line = format!("SKIPPED {prerequisite}: {}: {}\n", thread.name().unwrap_or("a test"), why.trim());

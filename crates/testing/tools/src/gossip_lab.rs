@@ -14,9 +14,9 @@
 //! `impossible` (422) for an action that the current state does not allow, and `too-much` (422) for
 //! a session beyond a limit.
 //!
-//! Other web sites cannot use this server through the user's browser. A browser sends JSON to
-//! another origin only with that server's consent, which this one never gives. Requests for host
-//! names other than this machine's own are rejected, which prevents DNS rebinding.
+//! Other websites cannot use this server through the user's browser. A browser sends JSON
+//! cross-origin only if the target server allows it, and this server never does. To prevent DNS
+//! rebinding, the server also rejects requests for hostnames other than this machine's own.
 
 mod assets;
 
@@ -47,11 +47,12 @@ use tokio::task::JoinSet;
 const CONNECTIONS_MAX: usize = 64;
 /// Maximum size of a request body: the actions, and room for the other fields.
 const QUESTION_BYTES_MAX: usize = TEXT_BYTES_MAX + 4096;
-/// Time limit for receiving the headers of a request, and again for its body.
+/// The timeout for receiving a request, applied separately to the headers and the body.
 const ARRIVAL_MAX: Duration = Duration::from_secs(10);
 /// Time limit for responses in progress when the server stops.
 const GRACE: Duration = Duration::from_secs(2);
-/// Pause after a failed `accept`, most likely because the process has run out of file descriptors.
+/// The pause after a failed `accept`. The most likely cause of such a failure is that the process
+/// has run out of file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
 /// State shared by all requests.

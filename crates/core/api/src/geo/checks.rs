@@ -61,7 +61,7 @@ pub struct CheckProgress {
     pub repaired: u64,
     /// The number of rows skipped because replication has yet to deliver their changes.
     pub in_transit: u64,
-    /// The total size of all requests to the other cell and of its responses.
+    /// The total size of all requests and responses exchanged with the other cell.
     pub bytes: u64,
     /// The ranges that cannot be compared yet, each with the reason.
     pub postponed: Vec<String>,

@@ -63,10 +63,10 @@ pub struct CellRoutes {
     pub cell: CellId,
     /// The cell's cohorts, in atlas order.
     pub cohorts: Vec<CohortRoute>,
-    /// The replication lag behind each of the other cells. `None` until the initial copy is
+    /// How far this cell lags behind each of the other cells. `None` until the initial copy is
     /// complete.
     pub lag_millis: BTreeMap<String, Option<u64>>,
-    /// The error that prevented fetching the cell's routes.
+    /// The error that prevented the cell's routes from being fetched.
     pub trouble: Option<String>,
 }
 

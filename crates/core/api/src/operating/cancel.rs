@@ -9,8 +9,8 @@ use std::collections::BTreeSet;
 /// A cancellation plan.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Cancellation {
-    /// The atlas to apply, conditional on the atlas version in the status. `None` if there is
-    /// nothing to cancel.
+    /// The atlas to apply, provided that the atlas version still matches the one in the status.
+    /// `None` if there is nothing to cancel.
     pub targets: Option<Vec<BTreeSet<HostId>>>,
     /// The message to print after the cancellation.
     pub message: String,

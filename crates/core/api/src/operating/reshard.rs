@@ -1,4 +1,4 @@
-//! Resharding, as shown to users: what it would move, its progress, and whether it can be
+//! Describes a resharding to users: what it would move, its progress, and whether it can be
 //! cancelled.
 
 use super::PlanError;
@@ -33,8 +33,8 @@ pub fn progress(change: &ReshardStatus) -> String {
     format!("{}: {far}", becomes(from.len(), to.len()))
 }
 
-/// How to cancel a resharding: the atlas to apply, and the message to print afterwards. `None` if
-/// it is cancelled already.
+/// Returns the atlas that cancels a resharding, and the message to print after applying it. Returns
+/// `None` if the resharding has already been cancelled.
 ///
 /// # Errors
 ///

@@ -1,5 +1,5 @@
-//! Replica placement (`skein atlas plan --spread`): proposes an atlas for the given peers, by their
-//! capacity and their failure domains.
+//! Replica placement (`skein atlas plan --spread`): proposes an atlas for the given peers, based on
+//! their capacities and failure domains.
 
 use super::PlanError;
 use crate::alerts::AlertKind;
@@ -140,7 +140,8 @@ pub fn propose(status: &CellStatus, wanted: &SpreadRequest) -> Result<Proposal, 
     Ok(Proposal { targets, advice })
 }
 
-/// The largest possible number of replicas: an odd number, each on a different peer.
+/// The largest possible number of replicas. The number must be odd, and each replica needs its own
+/// peer.
 fn most_replicas(sites: &[Site]) -> usize {
     sites.len().saturating_sub(1) | 1
 }

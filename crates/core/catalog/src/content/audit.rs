@@ -147,8 +147,8 @@ fn describe_access(change: &AccessChange, before: &CatalogState) -> Option<Strin
     })
 }
 
-/// A diff of two texts, with each difference on its own line after `-` or `+`. `None` if they are
-/// equivalent.
+/// Returns a diff of two texts, or `None` if they are equivalent. Each difference is on its own
+/// line, prefixed with `-` or `+`.
 fn changed<F: LanguageFault>(old: &str, new: &str) -> Option<String> {
     let (old, new) = (statements::<F>(old), statements::<F>(new));
     let removed = old.difference(&new).map(|it| format!("\n- {it}"));

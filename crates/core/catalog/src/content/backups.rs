@@ -3,7 +3,7 @@
 use crate::backups::BackupChange;
 use crate::state::CatalogState;
 
-/// The maximum number of pins. Beyond it, the pin that expires first is evicted.
+/// The maximum number of pins. If the limit is exceeded, the pin that expires first is evicted.
 const PINS_MAX: usize = 64;
 
 /// Applies a change and returns the new state, or `None` if nothing changed.

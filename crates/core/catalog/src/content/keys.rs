@@ -157,8 +157,8 @@ fn weight(key: &str, value: &Value) -> usize {
     key.len() + value.bytes.len() + content_type
 }
 
-/// Copies the value. A received value may be a slice of a large buffer, which it would keep in
-/// memory.
+/// Copies the value. A received value may be a slice of a large buffer, so storing it directly
+/// would keep the whole buffer in memory.
 fn own(value: &Value) -> Value {
     Value { content_type: value.content_type.clone(), bytes: bytes::Bytes::copy_from_slice(&value.bytes) }
 }

@@ -105,9 +105,10 @@ fn begin(before: &CatalogState, index: u64, targets: &[Cohort]) -> Result<Catalo
 ///
 /// If the cohort has no other host and no rows are moving yet, it gets a new Raft group, which is
 /// initialised when the host joins with another directory. If the resharding was cancelled, the
-/// cohort is considered lost, and the old cohorts serve their rows again. Writes to a slice that it
-/// had taken over but not yet reported are lost with the directory; `skein forget` warns about
-/// this. Otherwise the directory is still needed, and the error is the cohort's position.
+/// cohort is considered lost, and the old cohorts serve their rows again. If the lost cohort had
+/// taken over a slice but not yet reported this, writes to that slice are lost with the directory;
+/// `skein forget` warns about this. In all other cases, the directory is still needed, and the
+/// cohort's position is returned as the error.
 pub(crate) fn loses(state: &mut CatalogState, host: HostId) -> Result<(), usize> {
     let left: BTreeSet<HostId> = state.members.keys().copied().collect();
     let Some(change) = &mut state.resharding else { return Ok(()) };

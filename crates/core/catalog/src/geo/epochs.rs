@@ -1,10 +1,11 @@
 //! Writer epochs, which determine the cell that writes a range, and the writes that are divergent
 //! after a failover.
 //!
-//! Each change of the writer adds an epoch that names its parent. Cells that are cut off from each
-//! other may add different ones, so the epochs form a tree. Cells merge their trees. The greatest
-//! epoch is the current one, and it and its ancestors are the *ancestry*. A write is divergent if
-//! its epoch is not in the ancestry, or if the ancestry ended that epoch before the write.
+//! Each writer change adds an epoch that refers to its parent. Cells that are cut off from each
+//! other may add different epochs, so the epochs form a tree. Cells merge their trees, and the
+//! highest epoch is the current one. The current epoch and its ancestors form the *ancestry*. A
+//! write is divergent if its epoch is not in the ancestry, or if it was made after the end that the
+//! ancestry records for that epoch.
 
 use serde::{Deserialize, Serialize};
 use skein_model::{SiteId, TxClock};
@@ -27,8 +28,7 @@ struct Epoch {
     parent: EpochId,
     /// The epoch's start timestamp (exclusive). `None` until the writer starts accepting writes.
     start: Option<TxClock>,
-    /// For each of these cells, the timestamp up to which its writes in all earlier epochs are
-    /// valid.
+    /// Maps cells to the timestamp up to which their writes in all earlier epochs are valid.
     ends: BTreeMap<String, TxClock>,
 }
 

@@ -23,7 +23,8 @@ pub struct GeoGroup {
     /// The replicated ranges, in ascending order. The order is identical in all cells with the same
     /// [`Layout`].
     pub ranges: Vec<GeoRange>,
-    /// All known sites, with the names of their cells. A name is empty until the site reports it.
+    /// All known sites, with the names of their cells. A name is empty until the site has reported
+    /// it.
     pub sites: BTreeMap<SiteId, String>,
     /// The final epochs of ranges whose boundaries were changed by later documents. They allow a
     /// writer that was unreachable at the time to discover that it was replaced.
@@ -200,7 +201,7 @@ impl GeoGroup {
         sites.map(|(site, _)| marks.of(*site)).max().unwrap_or_default()
     }
 
-    /// Whether a write lies in one of the spans.
+    /// Whether a write falls within one of the divergent `spans`.
     pub fn is_divergent(&self, spans: &[DivergentSpan], origin: Origin) -> bool {
         spans.iter().any(|span| {
             span.after < origin.time
@@ -294,7 +295,7 @@ impl GeoGroup {
     /// The timestamp after which other cells may still need this cell's history.
     ///
     /// `own` holds this cell's watermarks by range. `theirs` holds the latest report from each cell
-    /// within retention, or `None` for a cell that has not reported yet.
+    /// for which history is still retained, or `None` for a cell that has not reported yet.
     pub fn low_watermark(
         &self,
         own: &[Watermarks],

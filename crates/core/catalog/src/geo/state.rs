@@ -64,7 +64,8 @@ pub enum GeoChange {
         fence: u64,
         /// The timestamp of the fence's marker.
         time: TxClock,
-        /// For each range, its watermarks at that time, and whether a full sync was running.
+        /// For each range, its watermarks when the fence was set, and whether a full sync was
+        /// running.
         progress: Vec<(Watermarks, bool)>,
     },
     /// Records that this cell has started accepting writes to some ranges.
@@ -87,7 +88,8 @@ pub enum GeoChange {
     AllowDeletions(Vec<u64>),
     /// Other cells need only the history after this timestamp.
     Pin(TxClock),
-    /// Records that the cell from which the backup was taken replicated these tables in the group.
+    /// Records the tables that were replicated in this group by the cell from which the backup was
+    /// taken.
     Restored(BTreeSet<TableId>),
     /// This cell is missing one of its own writes, which another cell still has.
     RolledBack {
@@ -120,8 +122,8 @@ pub enum Admission {
 }
 
 impl Admission {
-    /// Returns `Ok` if the transaction should be retried after a fence stopped it, and its error
-    /// otherwise.
+    /// Decides what happens after a fence has stopped the transaction. Returns `Ok` if the
+    /// transaction should be retried, or otherwise the error to report.
     pub fn after_fence(&self) -> Result<(), RequestError> {
         match self {
             Admission::Allowed => Ok(()),

@@ -1,5 +1,5 @@
-//! Replication watermarks, a version vector: for each site, the origin timestamp up to which a cell
-//! has applied all of that site's writes.
+//! Replication watermarks, which form a version vector. Each site's watermark is the origin
+//! timestamp up to which a cell has applied all of that site's writes.
 
 use serde::{Deserialize, Serialize};
 use skein_model::{Origin, SiteId, TxClock};
@@ -37,7 +37,7 @@ impl Watermarks {
 pub struct Home {
     /// The current site.
     pub site: SiteId,
-    /// The site of the cell from whose backup this cell was restored, and the restore point.
+    /// For a cell restored from a backup, the original cell's site and the restore point.
     pub former: Option<(SiteId, TxClock)>,
 }
 

@@ -189,7 +189,8 @@ impl Inner {
         }
         let settled = deadline.min(Instant::now() + FIND_FOR);
         // If an existing cell rejects this peer, wait briefly before failing. An operator may have
-        // just made the cell forget this host's previous directory, which ends the rejection.
+        // just made the cell forget this host's previous directory, in which case the cell will
+        // stop rejecting this peer.
         while let Some(why) = self.link.turned_away() {
             if settled <= Instant::now() {
                 return Err(CatalogError::NotAdmitted { why });

@@ -1,4 +1,4 @@
-//! Leader discovery and retries for catalog requests, and their handling on the leader.
+//! Finds the catalog's leader, retries requests to it, and handles those requests on the leader.
 
 use crate::command::{Command, Outcome, Refusal, Request, Requester};
 use crate::errors::CatalogError;
@@ -21,8 +21,8 @@ const TIMEOUT: Duration = Duration::from_millis(1500);
 const PAUSE: Duration = Duration::from_millis(10);
 const PAUSE_MAX: Duration = Duration::from_millis(300);
 
-/// The number of non-member hosts queried in each round. They may know members that this peer does
-/// not.
+/// The number of non-member hosts queried in each round. They may know of members that are unknown
+/// to this peer.
 const NON_MEMBERS: usize = 3;
 /// The maximum time to wait for a change to propagate to the connected peers.
 const SPREAD_WITHIN: Duration = Duration::from_millis(500);
@@ -321,8 +321,8 @@ impl Inner {
         }
     }
 
-    /// Waits, if possible, until the change is visible on this peer, so that clients can read their
-    /// own writes here.
+    /// Waits, if possible, until the change is visible on this peer, so that its clients can read
+    /// their own writes.
     pub(crate) async fn follow(&self, index: u64, deadline: Instant) {
         let have = self.known.state().version;
         if index <= have {

@@ -1,4 +1,4 @@
-//! A peer's interface to the users' key-value store: possibly stale reads from any member,
+//! A peer's interface to the user key-value store: possibly stale reads from any member,
 //! linearizable reads from the leader, and watches.
 
 use crate::Catalog;
@@ -70,8 +70,8 @@ impl Catalog {
     /// Waits until a key's version differs from `version`, then returns its value. Version 0 means
     /// that the key is absent. If nothing changes within `wait`, returns the same version.
     ///
-    /// A member that is behind `version` first waits until it has caught up. Several changes may
-    /// appear as one.
+    /// A member that is behind `version` first waits until it has caught up. Several changes may be
+    /// reported as a single change.
     pub async fn watch_key(
         &self,
         key: &str,

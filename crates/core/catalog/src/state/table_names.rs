@@ -11,8 +11,8 @@ const VACANT_MAX: usize = 1000;
 /// The history of table names.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TableNames {
-    /// The names that are currently unused, oldest first. Each is stored with its last table and,
-    /// if that table took the name from another, the timestamp at which it did so.
+    /// The names that are currently unused, oldest first. Each is stored with the last table that
+    /// used it and, if that table took over the name from another table, the time of the takeover.
     vacant: Vec<(String, TableId, Option<TxClock>)>,
     /// The tables whose current name previously belonged to another table, with the timestamp at
     /// which they acquired it.

@@ -183,8 +183,8 @@ fn a_report_from_before_the_move_does_not_end_it() {
     test.all_see(&[1, 2]);
     assert!(test.step());
     let arrived = test.reports(0, Some(&[2]));
-    // The move is cancelled, undone by the group and requested again before the supervisor learns
-    // of it.
+    // The move is cancelled, reverted by the Raft group and then requested again, all before the
+    // supervisor notices.
     test.observed = Observed::default();
     test.put(&[&[1]]);
     assert!(test.is_returning(0));

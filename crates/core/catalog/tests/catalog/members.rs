@@ -26,7 +26,8 @@ async fn voters(world: &World, hosts: &[u64]) -> u64 {
     panic!("{hosts:?} are not the voters: {infos:#?}");
 }
 
-/// Has the cohort leaders report that their replicas match the catalog, until the atlas is settled.
+/// Repeatedly simulates reports from the cohort leaders that their replicas match the catalog,
+/// until the atlas is settled.
 async fn move_to(world: &World, at: u64, hosts: &[u64]) {
     world.at(at).put_atlas(None, vec![settled(hosts)], None, soon()).await.unwrap();
     for _ in 0..100 {

@@ -196,7 +196,7 @@ pub fn settled(hosts: &[u64]) -> Cohort {
 }
 
 impl World {
-    /// New peers with these IDs. Peer N has the directory 100 + N.
+    /// Creates peers with the given IDs. Peer N has directory ID 100 + N.
     pub async fn of(hosts: &[u64]) -> World {
         let mut world = World::default();
         for host in hosts {

@@ -13,8 +13,8 @@ use std::collections::BTreeMap;
 use tokio::time::Instant;
 
 impl Cell {
-    /// Waits until this peer's catalog includes a change, so that the client can see the change
-    /// here. If the wait fails, the catalog arrives by gossip shortly afterwards.
+    /// Waits until this peer's catalog includes a change, so that the client can see the change on
+    /// this peer. If the wait fails, the updated catalog arrives by gossip shortly afterwards.
     pub(crate) async fn catch_up(&self, outcome: Outcome, deadline: Instant) {
         // A command that changed nothing does not create a new catalog version to wait for.
         let index = if outcome.changed { outcome.index } else { self.peer.catalog_state().version };
@@ -109,8 +109,8 @@ impl Admin {
         })
     }
 
-    /// Rejects an atlas that assigns a host more replicas than its log can support, which would
-    /// cause the host to stop. Assumes that all peers use the same log segment size.
+    /// Rejects an atlas that assigns a host more replicas than its log can support, because the
+    /// host would then stop. Assumes that all peers use the same log segment size.
     fn check_replicas_fit(&self, targets: &[Cohort]) -> Result<(), PutAtlasError> {
         let (atlas, max) = (self.atlas(), self.peer.options.log_options().groups_max());
         let mut replicas = BTreeMap::<HostId, usize>::new();

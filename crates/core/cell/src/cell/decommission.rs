@@ -73,13 +73,14 @@ impl PeerState {
     }
 }
 
-/// Why a host's directory is needed, for reasons that the catalog cannot detect. `led` holds the
-/// leaders' reports.
+/// Returns the reason, if any, that a host's directory is still needed. Covers only the cases that
+/// the catalog cannot detect. `led` holds the leaders' reports.
 fn needed(state: &CatalogState, host: HostId, led: &BTreeMap<RaftGroupId, LedStatus>) -> Option<Needed> {
     if !state.members.contains_key(&host) {
         return None;
     }
-    // Skip single-host cohorts, because the catalog itself rejects forgetting their host.
+    // Skip single-host cohorts, because the catalog itself refuses to forget such a cohort's only
+    // host.
     let shared = state.known_groups().filter(|it| it.begun && it.hosts.contains(&host) && 1 < it.hosts.len());
     let groups: Vec<RaftGroupId> = shared.map(|it| it.group).chain([RaftGroupId::CATALOG]).collect();
     groups.into_iter().find_map(|group| {

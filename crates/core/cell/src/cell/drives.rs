@@ -79,8 +79,8 @@ impl Admin {
         })
     }
 
-    /// Changes the drives durably. Attached drives are usable on return. Replicas move in the
-    /// background, even after a restart.
+    /// Durably applies a drive change. Attached drives are usable as soon as this call returns.
+    /// Replicas move in the background, and resume moving after a restart.
     pub fn change_drives(&self, change: DriveChange) -> BoxFuture<'_, Result<(), DriveChangeError>> {
         Box::pin(async move {
             let peer = self.peer.clone();

@@ -1,5 +1,5 @@
-//! Follower reads with bounded staleness: this peer's replica serves a read at a closed timestamp
-//! if that is recent enough.
+//! Follower reads with bounded staleness: this peer's replica serves a read at a closed timestamp,
+//! provided that the timestamp is recent enough.
 
 use crate::cell::Cell;
 use crate::peer::follower_reads::{recent, shows};
@@ -56,8 +56,8 @@ impl Cell {
         here.iter().all(|cohort| shows(cohort, at, age)).then_some(at)
     }
 
-    /// Reads one row with a staleness of at most `age`: every write acknowledged before then is
-    /// included. If this peer's replica is not fresh enough, falls back to reading the current
+    /// Reads one row with bounded staleness: the result reflects every write acknowledged at least
+    /// `age` ago. If this peer's replica is not fresh enough, falls back to reading the current
     /// state.
     pub async fn read_recent(
         &self,
@@ -78,8 +78,8 @@ impl Cell {
         };
         match self.read_here(&routes, slice_index, (table, &key), here) {
             Ok(Some(reply)) => Ok(reply),
-            // Fall back to reading the current state. This also handles an error, which means that
-            // the table was purged after the closed timestamp.
+            // Fall back to reading the current state. Do the same after an error, since an error
+            // means that the table was purged after the closed timestamp.
             Ok(None) | Err(_) => self.read(table, key, None, deadline).await,
         }
     }

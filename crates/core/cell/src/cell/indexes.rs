@@ -51,8 +51,8 @@ pub struct IndexScan {
 }
 
 impl Cell {
-    /// Starts a query even if the index is incomplete, as writes to unique indexes require. For
-    /// client queries, `skein-values` first checks that the index is ready.
+    /// Starts a query even if the index is incomplete, because writes to unique indexes must be
+    /// able to search it. For client queries, `skein-values` first checks that the index is ready.
     pub async fn search_index(
         &self,
         query: IndexQuery,
@@ -67,7 +67,7 @@ impl Cell {
     }
 }
 
-/// [`Index::index_keys`], without blocking other tasks for a large value.
+/// Like [`Index::index_keys`], but does not block other tasks while processing a large value.
 fn index_keys_of(index: &Index, value: Option<&Value>) -> Option<Vec<IndexKey>> {
     blocking_if_large(value.map_or(0, |value| value.bytes.len()), || index.index_keys(value))
 }

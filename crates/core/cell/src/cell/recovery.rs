@@ -47,7 +47,7 @@ pub enum RecoveryError {
     /// The host whose writes are to be kept is unknown or unreachable.
     #[error("the writes of host {0} cannot be kept, because the cell has no such host, or cannot reach it")]
     CannotKeep(HostId),
-    /// The current plan is not the confirmed one. Nothing changed.
+    /// The current plan differs from the one that the operator confirmed. Nothing changed.
     #[error("the cell has changed since the plan was made")]
     PlanChanged,
     /// The plan cannot be carried out; see [`RecoveryPlan::obstacle`]. Nothing changed.
@@ -195,8 +195,8 @@ impl Admin {
         self.discard_refilled(plan).await
     }
 
-    /// Discards replicas that were empty during the survey, but then received data from the
-    /// discarded replicas before those stopped. They contain only writes that the operator has
+    /// Discards replicas that were empty during the survey but then received data from a discarded
+    /// replica before it stopped. These refilled replicas contain only writes that the operator has
     /// chosen to abandon.
     async fn discard_refilled(&self, plan: &RecoveryPlan) -> Result<(), String> {
         let source = |it: &GroupRecovery| match it.action {
@@ -227,8 +227,8 @@ impl Admin {
         Ok(())
     }
 
-    /// Waits a limited time for the forced groups to become available, so that the operator's next
-    /// command succeeds.
+    /// Waits for a limited time for the recovered groups to become available, so that the
+    /// operator's next command succeeds.
     async fn await_leaders(&self, plan: &RecoveryPlan) {
         let deadline = Instant::now() + LED_WITHIN;
         let forced = || plan.groups.iter().filter(|it| matches!(it.action, RecoveryAction::Force { .. }));

@@ -24,8 +24,8 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 impl Cell {
-    /// Starts a scan with a staleness of at most `age`: every write acknowledged before then is
-    /// included. If this peer's replicas are not fresh enough, scans the current state. An upper
+    /// Starts a scan with bounded staleness: the result reflects every write acknowledged at least
+    /// `age` ago. If this peer's replicas are not fresh enough, scans the current state. An upper
     /// bound in the request takes precedence.
     pub async fn scan_recent(
         &self,
@@ -88,8 +88,8 @@ impl Cell {
         };
         let places = router.places_of_slices(&routes, request.slice)?;
         let alone = match routes.slice_indexes(request.slice)[..] {
-            // Do not use the local fast path if the window needs complete history, because that is
-            // checked in the merged path.
+            // Do not use the local fast path if the window needs complete history, because only the
+            // merged path checks that the history is complete.
             [slice_index]
                 if routes.is_alone(slice_index, self.host()) && !window.until(TxClock::MAX).needs_all() =>
             {
@@ -258,8 +258,8 @@ struct Rest {
 }
 
 impl Rest {
-    /// Reads the rows starting at a position. `closed` indicates, for each place, whether the
-    /// scan's timestamp is known to be closed there.
+    /// Reads the rows starting at a position. `closed` indicates the places in which the scan's
+    /// timestamp is known to be closed.
     fn from(&self, from: &ScanPosition, closed: &[bool]) -> Merge {
         let source = |(place, closed): (&Place, &bool)| {
             let (router, read_demand, spec) =

@@ -20,8 +20,8 @@ impl Cell {
     /// the log and the store.
     ///
     /// Returns `false` if the disk does not respond. The process must then exit without dropping
-    /// the cell, because the drop would wait for the disk. If it returns `true` within `grace`, no
-    /// part of this cell uses the directory any more.
+    /// the cell, because the drop would wait for the disk. If this method returns `true` within
+    /// `grace`, no part of this cell is still using the directory.
     pub fn shutdown(&self, grace: Duration) -> BoxFuture<'_, bool> {
         Box::pin(self.close_unless_disk_hangs(grace))
     }
@@ -80,10 +80,10 @@ impl Cell {
 }
 
 impl Admin {
-    /// Prepares a peer for shutdown: transfers all its leaderships within the given time, and
-    /// announces that it will not lead until its next start. Rows are still served, so clients
-    /// hardly notice. However, a request for a leaderless cohort fails after a second, because it
-    /// would delay the shutdown.
+    /// Prepares a peer for shutdown: transfers leadership of all its groups within the given time,
+    /// and announces that it will not lead again until it restarts. Rows are still served, so
+    /// clients hardly notice. However, a request to a leaderless cohort fails after a second,
+    /// because waiting longer would delay the shutdown.
     pub fn step_down(&self, within: Duration) -> BoxFuture<'_, ()> {
         Box::pin(async move {
             self.peer.gossip.leave();

@@ -45,7 +45,7 @@ use std::time::Duration;
 use tokio::sync::{Semaphore, watch};
 use tokio::time::Instant;
 
-/// The timeout for bootstrapping a cell with this host alone.
+/// The timeout for bootstrapping a cell that contains only this host.
 const BOOTSTRAP_WITHIN: Duration = Duration::from_secs(20);
 /// How long a peer waits for a clock reading from another peer before it may become a leader.
 const COMPARED_WITHIN: Duration = Duration::from_secs(1);
@@ -257,7 +257,7 @@ impl Cell {
         Ok(transport)
     }
 
-    /// Bootstraps a cell with this host alone, unless there is an atlas already.
+    /// Bootstraps a cell that contains only this host, unless an atlas already exists.
     async fn bootstrap_alone(&self) -> Result<(), OpenError> {
         let peer = &self.peer;
         let host = peer.me().host;

@@ -27,8 +27,8 @@ impl Cell {
 }
 
 impl Monitor {
-    /// The status of the cell as this peer knows it. Asks other leaders for their reports until the
-    /// deadline.
+    /// The status of the cell as this peer sees it. Requests reports from the other leaders, and
+    /// waits for them until the deadline.
     pub fn status(&self, deadline: Instant) -> BoxFuture<'_, CellStatus> {
         Box::pin(async move { self.status_lately(deadline, Duration::ZERO).await })
     }

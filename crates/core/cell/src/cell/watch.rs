@@ -133,8 +133,8 @@ impl WatchSource {
         self.at.iter().map(|place| self.router.place_again(place)).collect()
     }
 
-    /// Asks all leaders to promise one timestamp close to the current time. Every subsequent write
-    /// in these cohorts gets a later timestamp.
+    /// Asks all leaders to promise that every subsequent write in their cohorts will get a
+    /// timestamp later than a single, common timestamp close to the current time.
     async fn settle(&self, deadline: Instant) -> Result<TxClock, RequestError> {
         let places = self.places()?;
         let promise = |place, at| async move {

@@ -26,8 +26,8 @@ impl Alerts {
         locked(&self.raised)
     }
 
-    /// Raises an alert, or updates its text. A new alert is logged immediately, and an ongoing one
-    /// at the reminder interval of its kind.
+    /// Raises an alert, or updates its text. A new alert is logged immediately. An ongoing alert is
+    /// logged again at the reminder interval for its kind.
     pub fn raise(&self, kind: AlertKind, subject: impl ToString, detail: impl Into<String>) {
         let (subject, detail, now) = (subject.to_string(), detail.into(), Instant::now());
         let mut raised = self.raised();

@@ -13,7 +13,7 @@ use skein_cohort::RequestError;
 use std::time::Duration;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
-/// The timeout for one request, including an election.
+/// The timeout for one request, which allows time for an election.
 const TIMEOUT: Duration = Duration::from_secs(2);
 /// The minimum interval between a peer's requests, after the first [`BURST`] requests.
 const EVERY: Duration = Duration::from_millis(10);
@@ -47,7 +47,7 @@ impl LastQuestion {
 /// Limits the rate of requests.
 #[derive(Default)]
 struct QuestionPacer {
-    /// The instant at which the allowance used by all requests so far will be replenished.
+    /// When the rate limit allowance consumed by all requests so far will be fully replenished.
     paid: Option<Instant>,
 }
 

@@ -196,7 +196,7 @@ fn between(others: &[i64]) -> (i64, i64) {
 }
 
 /// Tracks the earliest recent origin of the cell's time, so that a forward jump takes effect only
-/// once it has persisted. Performs no I/O.
+/// after it has lasted for a while. Performs no I/O.
 #[derive(Debug)]
 struct Debounce {
     settled_after: Duration,

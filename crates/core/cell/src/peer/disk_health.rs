@@ -19,7 +19,7 @@ pub(crate) struct DiskHealth(Mutex<DiskReadings>);
 
 #[derive(Default)]
 struct DiskReadings {
-    /// When this peer began giving up its leaderships.
+    /// When this peer began giving up leadership of its groups.
     aside: Option<Instant>,
     /// How long a write has been hung, and the message for the operator.
     hangs: Option<(Duration, String)>,
@@ -47,8 +47,8 @@ impl DiskHealth {
         self.readings().hangs.is_some()
     }
 
-    /// Why load balancers should skip this peer. Reads still work, so this is reported only after a
-    /// delay if no other peer is known to be healthier.
+    /// The reason, if any, that load balancers should skip this peer. If no other peer is known to
+    /// be healthier, the reason is reported only after a delay, because reads still work.
     pub(crate) fn not_ready(&self) -> Option<String> {
         let readings = self.readings();
         let (waiting, why) = readings.hangs.as_ref()?;

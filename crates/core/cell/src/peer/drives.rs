@@ -1,5 +1,5 @@
-//! Multi-drive storage (JBOD): the set of this peer's drives. Each has its own log and stores;
-//! `docs/internals/drives.md` has the rules.
+//! Multi-drive storage (JBOD): the set of this peer's drives. Each drive has its own log and
+//! stores. `docs/internals/drives.md` describes the rules.
 
 mod files;
 mod placement;
@@ -236,8 +236,8 @@ impl DriveSet {
     /// Detaches an additional drive if it is draining and has no replicas.
     pub(crate) async fn detach(self: &Arc<Self>, id: u64) -> Result<(), String> {
         let copy = match self.get(id) {
-            // Wait for any write of the recovery copy to finish, or it would leave a file behind on
-            // the detached drive.
+            // Wait for any write of the recovery copy to finish. Otherwise, that write would leave
+            // a file behind on the detached drive.
             Ok(drive) => {
                 tokio::time::timeout(DEAD_AFTER, drive.recovery_copy.clone().lock_owned()).await.ok()
             }

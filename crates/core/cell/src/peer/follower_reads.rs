@@ -15,8 +15,8 @@ use tokio::time::Instant;
 const INTEREST: Duration = Duration::from_secs(10);
 /// The maximum number of groups in one request for closed timestamps.
 pub(crate) const GROUPS_MAX: usize = 4096;
-/// The timeout for a leader's response. A late response delays the closed timestamps of other
-/// cohorts by the same amount.
+/// The timeout for a leader's response. Time spent waiting for a slow leader also delays the closed
+/// timestamps of other cohorts.
 pub(crate) const WITHIN: Duration = Duration::from_millis(700);
 
 /// The cohorts for which this peer is serving follower reads. Clones share the same state.

@@ -1,5 +1,6 @@
-//! The I/O driver of the gossip protocol (HyParView and Plumtree, in the `skein_gossip` crate): one
-//! task passes it messages, the time and this peer's node attributes, and carries out its effects.
+//! The I/O driver for the gossip protocol (HyParView and Plumtree, in the `skein_gossip` crate). A
+//! single task feeds messages, the current time and this peer's node attributes to the protocol,
+//! and carries out the resulting effects.
 //!
 //! The results are published as a [`View`], and peer addresses are passed to the transport. State
 //! that must survive a restart is kept in a small file. Each run persists its incarnation number
@@ -635,8 +636,8 @@ impl Driver {
         }
     }
 
-    /// Starts to save the state for the next run. The protocol continues meanwhile, because the
-    /// disk may hang.
+    /// Starts saving the state for the next run. The protocol keeps running during the write,
+    /// because the disk may hang.
     fn begin_to_remember(&mut self) {
         if self.remembering.is_some() {
             self.remember_due = Some(Instant::now() + AFTER_LAST);

@@ -1,9 +1,10 @@
 //! The latest timestamp that the cell is known to have issued.
 //!
 //! A cohort that reads at a timestamp, or writes after one, advances its clock to that timestamp.
-//! The same clock expires rows and tokens, so a timestamp from a client reaches a cohort only when
-//! it is no longer in the future: the wall clock has passed it, or some leader's clock has. A
-//! client can therefore never advance the latest of the cell's clocks.
+//! The same clock determines when rows and tokens expire, so a client's timestamp is passed to a
+//! cohort only once it is no longer in the future, that is, once the wall clock or some leader's
+//! clock has passed it. A client can therefore never push a clock beyond the cell's most advanced
+//! clock.
 
 use crate::peer::routing::router::unexpected;
 use crate::peer::routing::routes::Place;
@@ -97,7 +98,8 @@ impl PeerState {
     }
 
     /// Polls the leaders for their current timestamps, until one has reached `time` or all have
-    /// responded. Only one poll runs at a time, and the requests waiting for it share the next one.
+    /// responded. Only one poll runs at a time, and requests that arrive during a poll share the
+    /// next one.
     async fn poll_leaders(&self, time: TxClock, deadline: Instant) -> Result<(), RequestError> {
         let (issued, router) = (&self.issued, &self.router);
         let started_before = issued.polls.load(Ordering::Acquire);

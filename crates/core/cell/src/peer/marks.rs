@@ -77,8 +77,8 @@ impl SavedMarks {
         let body = wire::encode(self)
             .map_err(|error| FileError::Damaged { file: disk.describe(NAME), detail: error.to_string() })?;
         small_file::replace(disk, NAME, KIND, &body)?;
-        // Verify that the directory has not been replaced, in which case the mark would be missing
-        // at the next startup.
+        // Verify that the directory has not been replaced. If it had been, the mark would be
+        // missing at the next startup.
         match disk.open(NAME).and_then(|file| file.is_in_place()) {
             Ok(true) => Ok(()),
             Ok(false) => Err(failed(disk, "write", io::Error::other("the directory was replaced"))),
@@ -179,7 +179,7 @@ impl Marks {
         locked(&self.saved)
     }
 
-    /// The content of the file, for a copy on another drive.
+    /// The contents of the marks file, to be copied to another drive.
     pub(crate) fn copy(&self) -> SavedMarks {
         self.saved().clone()
     }
@@ -275,7 +275,7 @@ impl Marks {
         }
     }
 
-    /// Whether this directory has the mark that another peer knows.
+    /// Whether this directory contains a mark that another peer remembers.
     pub(crate) fn has(&self, mark: Mark) -> bool {
         mark.store != self.me || self.saved().has(mark.number, mark.id)
     }

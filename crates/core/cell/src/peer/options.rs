@@ -16,8 +16,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-/// Checks that the directory still belongs to this server, and otherwise returns the reason. May
-/// block briefly.
+/// Checks that the directory still belongs to this server, and returns the reason if it does not.
+/// May block briefly.
 pub type OwnerCheck = Arc<dyn Fn() -> Result<(), String> + Send + Sync>;
 
 /// Opens the log of an additional drive.
@@ -105,8 +105,8 @@ pub struct CellOptions {
     /// The minimum pause between two reclaims of deleted data. The pause is also at least ten times
     /// as long as the last reclaim.
     pub reclaim_pause: Duration,
-    /// Deleted data is reclaimed immediately if it occupies this many bytes and a fifth of its
-    /// keyspace. Smaller amounts wait until rewriting the keyspace is worthwhile.
+    /// Deleted data is reclaimed immediately if it occupies at least this many bytes and at least a
+    /// fifth of its keyspace. Smaller amounts are left until rewriting the keyspace is worthwhile.
     pub reclaim_bytes_min: u64,
     /// Creates the connections between peers.
     pub network: Arc<dyn Network>,

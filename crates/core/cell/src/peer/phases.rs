@@ -64,8 +64,8 @@ impl RequestPhase {
 /// avoids any computation for fast requests.
 type Spent = [u32; RequestPhase::ALL.len()];
 
-// The phases of the request that this thread is polling. A Tokio task-local took more than twice as
-// long, amounting to 1 % of the cost of a read.
+// The phases of the request that this thread is polling. This is a thread-local because a Tokio
+// task-local took more than twice as long, which amounted to 1% of the cost of a read.
 thread_local! {
     static CURRENT: Cell<Option<RequestPhase>> = const { Cell::new(None) };
     static SINCE: Cell<Option<Instant>> = const { Cell::new(None) };

@@ -9,7 +9,7 @@ use std::sync::Mutex;
 
 const BYTES: usize = TxId::RANDOM_BYTES * 256;
 
-/// A source of random bytes, none of which is returned twice.
+/// A source of random bytes that never reuses its output.
 pub(crate) struct Random {
     supply: Mutex<Supply>,
 }

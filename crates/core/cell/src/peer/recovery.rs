@@ -50,7 +50,8 @@ impl SurveyedReplica {
         })
     }
 
-    /// Whether the replica is still the same, and no recovery has forced or discarded it since.
+    /// Whether this is still the surveyed replica, and no recovery has forced or discarded it since
+    /// the survey.
     fn is_unchanged(self, now: SurveyedReplica) -> bool {
         let was_forced = self.term.saturating_add(TERM_GAP) <= now.term;
         (self.replica_id, self.is_discarded) == (now.replica_id, now.is_discarded) && !was_forced
@@ -89,8 +90,8 @@ impl PeerState {
         match step {
             RecoveryStep::Survey => return wire::encode(&self.survey().await?).map_err(|e| e.to_string()),
             RecoveryStep::Discard { group, surveyed } => {
-                // The replica may already be gone: after a forced recovery of the catalog, peers
-                // may remove replicas that it does not list.
+                // The replica may already be gone: after a forced recovery, peers may remove
+                // replicas that the recovered catalog does not list.
                 if self.summary(group).is_none() && !self.stored_groups().await?.contains(&group) {
                     return Ok(Bytes::new());
                 }

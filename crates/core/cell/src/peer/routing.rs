@@ -1,4 +1,4 @@
-//! Request routing: sends each request for rows to the leader of their cohort.
+//! Request routing: sends each request to the leader of the cohort that owns the requested rows.
 //!
 //! [`routes`] determines which cohort has a row, [`find_leader`] tries its replicas until the
 //! leader responds, and [`router`] combines both for each request, on this or another peer.

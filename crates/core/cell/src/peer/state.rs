@@ -49,7 +49,7 @@ pub(crate) struct PeerState {
     pub(crate) drive_set: Arc<DriveSet>,
     pub(crate) drives: Arc<dyn Drives>,
     pub(crate) log: Log,
-    /// Whether the disk is good enough for this peer to lead.
+    /// Whether the disk is healthy enough for this peer to be a leader.
     pub(crate) disk_health: DiskHealth,
     pub(crate) random: Arc<Random>,
     /// The start of the shared schedule on which all groups on this peer send heartbeats.
@@ -78,8 +78,8 @@ pub(crate) struct PeerState {
     pub(crate) waits: Mutex<BTreeMap<RaftGroupId, String>>,
     /// The row import rate for each cohort that this peer leads.
     pub(crate) speeds: Mutex<BTreeMap<RaftGroupId, Speed>>,
-    /// Held while a cohort led here takes over an imported slice. The writers of that slice wait
-    /// meanwhile, so slices are taken over one at a time.
+    /// Held while a cohort led by this peer takes over an imported slice. Writes to that slice are
+    /// blocked during the takeover, so slices are taken over one at a time.
     pub(crate) opening_slices: Semaphore,
     /// The last reports of all leaders.
     pub(crate) latest_reports: tokio::sync::Mutex<Option<LeaderReports>>,

@@ -90,7 +90,7 @@ pub enum FactError {
          64 bytes each"
     )]
     Value,
-    /// The host has its maximum number of node attributes.
+    /// The host already has the maximum number of node attributes.
     #[error("a host can have at most {FACTS_MAX} attributes; delete one first")]
     TooMany,
     /// The node attributes of the host would be too large.

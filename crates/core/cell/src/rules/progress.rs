@@ -4,8 +4,8 @@ use crate::rules::wire::LedStatus;
 use skein_api::status::{CopyStatus, MoveStatus, ReplicaStatus};
 use skein_model::{Cohort, HostId, Slice};
 
-/// The progress of a cohort's move. `None` if it is settled. `led` is the report of its leader, if
-/// there is one.
+/// The progress of a cohort's move, or `None` if the cohort is settled. `led` is the cohort
+/// leader's report, if available.
 ///
 /// The total is the data size multiplied by the number of new hosts. A new host contributes nothing
 /// before its copy starts, the rows received so far during the copy, and the full size once it is

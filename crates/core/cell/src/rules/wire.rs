@@ -564,7 +564,7 @@ pub(crate) struct AskReclaim {
 
 /// The [`Failure`] codes shared by all services.
 pub(crate) mod failure {
-    /// The request is invalid, or for another peer.
+    /// The request is invalid, or is addressed to another peer.
     pub(crate) const REFUSED: u16 = 1;
     /// The service has not started yet, or is stopping.
     pub(crate) const NOT_READY: u16 = 2;

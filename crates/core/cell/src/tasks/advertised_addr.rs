@@ -1,5 +1,5 @@
-//! Chooses the address that this peer advertises to other peers, if the operator named none and the
-//! peer listens on a wildcard address.
+//! Chooses the address that this peer advertises to other peers, if the operator did not specify
+//! one and the peer listens on a wildcard address.
 //!
 //! The machine cannot know which of its addresses other peers can reach. A good guess is the source
 //! address of its own packets to another peer, because that peer can respond to it.

@@ -1,4 +1,4 @@
-//! Spreads the catalog by gossip, fetches a newer one that another peer has, and joins the cell.
+//! Announces the catalog by gossip, fetches newer versions from other peers, and joins the cell.
 
 use crate::peer::handle::Cell;
 use crate::peer::jobs::JobReport;

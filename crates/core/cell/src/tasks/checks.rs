@@ -25,7 +25,8 @@ use tokio::time::Instant;
 const PERIOD: Duration = Duration::from_secs(1);
 /// How long a fault must last before it is reported.
 const GRACE: Duration = Duration::from_secs(2);
-/// The timeout for a peer's response. A connected peer that is slower still counts as up.
+/// The timeout for a peer's response. A connected peer that takes longer is still considered to be
+/// up.
 const RESPONSE_WITHIN: Duration = Duration::from_secs(1);
 /// Connected peers are probed every tenth round, so that their connections are not closed as idle.
 const ASK_EVERY: u64 = 10;
@@ -305,8 +306,8 @@ impl PeerState {
         let now = same.or(leaders.first().copied()).map(|host| (host, Instant::now()));
         self.check_results.set(unreachable.keys().copied().collect(), now.or(leader));
         replicas.insert(RaftGroupId::CATALOG, self.catalog.group().is_led());
-        // Ignore stopped and new replicas, which may not know the leader even though the group has
-        // one.
+        // Ignore replicas that are stopped or new, because they may not know the leader even though
+        // the group has one.
         replicas.retain(|group, led| !self.is_rebuilding(*group) && (*led || self.votes(*group)));
         let failed = state.known_groups().filter(|it| !self.is_rebuilding(it.group));
         // Skip replicas on failed drives, because a drive failure has its own alert.

@@ -39,8 +39,8 @@ impl Job for FetchClosedTimes {
 }
 
 impl PeerState {
-    /// Asks the leaders of these groups for closed timestamps, and passes them to the replicas
-    /// here.
+    /// Asks the leaders of these groups for closed timestamps, and passes the timestamps to the
+    /// local replicas.
     async fn fetch_closed_times(&self, groups: Vec<RaftGroupId>) {
         let mut by_host: BTreeMap<HostId, Vec<RaftGroupId>> = BTreeMap::new();
         let mut led = Vec::new();

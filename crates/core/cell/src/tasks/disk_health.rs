@@ -1,4 +1,5 @@
-//! Slow-disk detection: transfers this peer's leaderships away when its disk slows the cell down.
+//! Slow-disk detection: transfers leadership away from this peer when its disk is slowing down the
+//! cell.
 //!
 //! A leader commits only entries that are on its own disk. The peer therefore transfers leadership,
 //! and asks the others to avoid it, if the drive is full or has failed, if a log write hangs, or if
@@ -33,8 +34,8 @@ const HANGS_AFTER: Duration = Duration::from_millis(1200);
 const SLOW_MIN: Duration = Duration::from_millis(20);
 /// The minimum number of observations required to classify a disk as slow.
 const LOOKS_MIN: f64 = 15.0;
-/// A disk is slow if entries spend this fraction of their time waiting for it alone, which makes it
-/// four times as slow as the others.
+/// A disk is considered slow if entries spend this fraction of their time waiting only for that
+/// disk. This corresponds to being four times as slow as the other disks.
 const SHARE_MIN: f64 = 0.75;
 /// How long a peer avoids leadership after its last disk fault. Doubles each time that a fault
 /// recurs quickly.
@@ -140,7 +141,7 @@ pub(crate) struct DetectSlowDisk {
     reported: bool,
     leaving: BTreeSet<RaftGroupId>,
     handovers: JoinSet<RaftGroupId>,
-    /// The earliest start of the next leadership transfers.
+    /// The earliest time at which the next leadership transfers may start.
     next: Option<Instant>,
 }
 

@@ -76,7 +76,7 @@ async fn check(peer: Arc<PeerState>, drive: Arc<Drive>, marks: bool) -> u64 {
         if marks { set.mark(&drive, false) } else { Ok(()) }
     });
     if let Err(error) = checked.await {
-        // The alerts for failed and full drives report the cause.
+        // The cause is reported by the alert for a failed or full drive.
         tracing::debug!(error, "cannot check a drive");
     }
     if marks && peer.drive_set.get(id).is_ok() {

@@ -27,7 +27,7 @@ use tokio::time::Instant;
 const PERIOD: Duration = Duration::from_millis(250);
 /// The pause after a round in which something failed.
 const RETRY: Duration = Duration::from_secs(3);
-/// How long requests in progress may take before their replica stops.
+/// The time allowed for in-progress requests to finish before their replica is stopped.
 const GRACE: Duration = Duration::from_secs(1);
 /// The timeout for copying the rest of the log, after which the replica resumes on its old drive.
 const FINISH_WITHIN: Duration = Duration::from_secs(10);

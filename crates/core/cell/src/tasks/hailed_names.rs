@@ -17,7 +17,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 use tokio::time::{Instant, timeout};
 
-/// The interval between attempts while an address has not responded.
+/// The interval between attempts while any address has yet to respond.
 const PERIOD: Duration = Duration::from_secs(1);
 /// The interval between lookups once all addresses have responded.
 const RELAXED: Duration = Duration::from_secs(10);
@@ -79,7 +79,8 @@ impl Job for ResolveSeeds {
 /// An address and, on failure, the reason why no peer of this cell responded there.
 type Hailed = (SocketAddr, Result<(), String>);
 
-/// Whether all addresses of a name have responded. The error names those that have not.
+/// Checks that every address that a name resolves to has responded. The error lists those that have
+/// not.
 ///
 /// An address family is considered only if the peers use it: `localhost` has an IPv6 address even
 /// if they listen on IPv4 alone.

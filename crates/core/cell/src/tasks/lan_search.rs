@@ -1,4 +1,4 @@
-//! Peer discovery by multicast (`--find lan`): searches while this peer needs other peers, and
+//! Peer discovery by multicast (`--find lan`): searches for other peers when necessary, and
 //! responds to their searches.
 
 use crate::peer::gossip::HAIL_ADDRS_MAX;

@@ -18,8 +18,8 @@ const PERIOD: Duration = Duration::from_secs(2);
 /// The job `reclaim-log`.
 #[derive(Default)]
 pub(crate) struct ReclaimLog {
-    /// The size of each log after the last round. Unless it has grown, another round would free
-    /// nothing.
+    /// The size of each log after the last round. Unless a log has grown since then, another round
+    /// would free nothing.
     sizes: BTreeMap<u64, u64>,
 }
 

@@ -1,5 +1,5 @@
-//! Adds a mark for rollback detection to this peer's directory at regular intervals, and sends it
-//! to the other peers; see `peer/marks.rs`.
+//! Periodically adds a rollback detection mark to this peer's directory, and sends the mark to the
+//! other peers; see `peer/marks.rs`.
 
 use crate::peer::handle::Cell;
 use crate::peer::jobs::JobReport;
@@ -12,7 +12,8 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// The interval between marks. A peer persists received marks along with its own next mark, so it
-/// can detect a copy made at least two intervals before it lost contact.
+/// can detect that another peer was rolled back to a copy made at least two intervals before they
+/// lost contact.
 ///
 /// Marks are added even while the peer is idle. If they were added only on writes, the peer that
 /// needs to detect a rollback might be offline by then.

@@ -1,14 +1,14 @@
-//! Rebuilds local replicas that have lost entries that they acknowledged, because the log tail is
-//! missing, the directory was rolled back, or stored data is corrupt.
+//! Rebuilds local replicas that have lost acknowledged entries because the log tail is missing, the
+//! directory was rolled back, or stored data is corrupt.
 //!
 //! An affected replica stays stopped and does not vote, even after a restart (`peer/marks.rs`). It
 //! is deleted once the group's leader confirms that a majority has all the data without it. The
 //! leader then populates the new replica as it would for a newly added host.
 //!
-//! The replica waits indefinitely for this confirmation. There is no timeout, because a peer that
-//! is down, however long, may hold the only copy of an acknowledged write. A replica with committed
-//! entries that the leader lacks is never deleted automatically. These cases require `skein
-//! recover`.
+//! The replica waits indefinitely for this confirmation. There is no timeout, because an offline
+//! peer may hold the only copy of an acknowledged write, no matter how long it has been down. A
+//! replica with committed entries that the leader lacks is never deleted automatically. Both cases
+//! require `skein recover`.
 //!
 //! This module also reports replicas that are not receiving their missing rows, for example on a
 //! new host.
@@ -40,14 +40,15 @@ const DIVERGED: &str =
 /// Corruption that recurs within this time is attributed to the drive, and requires operator
 /// action.
 const DAMAGED_AGAIN: Duration = Duration::from_secs(600);
-/// How long a replica may wait for a leader, or fail to receive its copy, before that is reported.
+/// How long a replica may wait for a leader, or keep failing to receive a snapshot, before the
+/// problem is reported.
 const MISSED_AFTER: Duration = Duration::from_secs(30);
 /// The number of failed snapshot transfers required for an alert. A single failure is normal, for
 /// example during a leader change.
 const FAILED_MIN: u32 = 2;
 
-/// Why a replica has persistently failed to receive the data that it lacks. `unled` is the instant
-/// since which it has known no leader.
+/// Why a replica has persistently failed to receive its missing data. `unled` is when its current
+/// period without a known leader began.
 fn missed(unled: Option<Instant>, failed: Option<&FailedCopies>, now: Instant) -> Option<String> {
     let lasts = |since: Instant| since + MISSED_AFTER <= now;
     if let Some(failed) = failed.filter(|it| FAILED_MIN <= it.count && lasts(it.since)) {
@@ -68,7 +69,7 @@ fn is_voter(status: &RaftGroupStatus) -> bool {
 enum RebuildStep {
     /// The replica was deleted, and a new one takes its place.
     Renewed,
-    /// The group has ended, and the replica was deleted.
+    /// The group has been retired, and the replica was deleted.
     Unneeded,
     /// The replica stays as it is.
     Waits(RebuildWait),

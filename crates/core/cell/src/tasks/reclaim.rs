@@ -34,8 +34,8 @@ struct Wait {
 }
 
 impl Wait {
-    /// Counts the time since the last call, and returns whether a reclaim is due. `disk_bytes` is
-    /// the amount to rewrite.
+    /// Accounts for the time elapsed since the last call, and returns whether a reclaim is due.
+    /// `disk_bytes` is the amount of data to rewrite.
     fn is_due(
         &mut self,
         garbage: Reclaimable,
@@ -103,7 +103,7 @@ struct Store {
     failed: Option<Instant>,
 }
 
-/// A store with a reclaim that is due.
+/// A store that is due for a reclaim.
 struct Due {
     group: RaftGroupId,
     cohort: Cohort,
@@ -221,7 +221,8 @@ impl Job for ReclaimSpace {
     }
 }
 
-/// Checkpoints the replica's store, and then runs work on it on a thread that may block.
+/// Checkpoints the replica's store, and then runs an operation on the store, using a blocking
+/// thread.
 async fn after_checkpoint(
     cohort: &Cohort,
     work: impl FnOnce() -> Result<(), RowsError> + Send + 'static,
@@ -284,8 +285,8 @@ impl PeerState {
     }
 }
 
-/// Returns the keyspaces that there is enough space to reclaim, and the reason for skipping the
-/// others.
+/// Returns the keyspaces that can be reclaimed with the available disk space, and the reason for
+/// skipping the others.
 fn with_room(due: &Due, stats: &EngineStats, space: &DiskSpace) -> (Vec<Keyspace>, Option<String>) {
     let rows = due.cohort.rows();
     let needed =

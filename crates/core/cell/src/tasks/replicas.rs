@@ -233,7 +233,7 @@ impl PeerState {
                 Some(replica) if replica.status().members.iter().any(|it| it.replica != self.me()) => {}
                 Some(replica) => {
                     // If there is still no leader, the peer starts anyway, and the health check
-                    // reports it.
+                    // reports the problem.
                     let leads = tokio::time::timeout(LEAD_WITHIN, replica.leads()).await.unwrap_or(Ok(()));
                     // An early replica failure is reported to the caller, unless the replica is
                     // barred from voting: `skein recover` needs a running peer to handle that case.
@@ -251,8 +251,8 @@ impl PeerState {
         Ok(())
     }
 
-    /// Removes the replicas that this peer no longer needs, after their leaders have confirmed
-    /// that.
+    /// Removes the replicas that this peer no longer needs, once their leaders have approved the
+    /// removal.
     async fn remove_replicas(&self, removing: &mut BTreeMap<RaftGroupId, Instant>) {
         let state = self.catalog_state();
         if !state.is_bootstrapped() {
@@ -312,7 +312,7 @@ impl PeerState {
         }
     }
 
-    /// Saves in the catalog the lineages of the replaced groups that this peer leads.
+    /// For each replaced group that this peer leads, saves the group's lineage in the catalog.
     async fn report_ended_groups(&self, state: &CatalogState) {
         let unreported = state.ended.iter().filter(|(_, lineage)| lineage.is_none());
         let lineages = unreported.filter_map(|(group, _)| {
@@ -368,8 +368,8 @@ impl PeerState {
         }
     }
 
-    /// Whether the group's `committed` entries supersede the local replica. If the replica's
-    /// entries conflict with them, it is recorded as diverged.
+    /// Whether the group's `committed` entries supersede the local replica. A replica with
+    /// conflicting entries is recorded as diverged.
     async fn is_superseded(&self, group: RaftGroupId, committed: &Lineage) -> Result<bool, String> {
         if self.stored_lineage(group).await?.is_some_and(|own| own.conflicts_with(committed)) {
             self.note_divergence(group).await?;
@@ -405,7 +405,7 @@ impl PeerState {
                     .map_err(|error| error.to_string())?;
                 match replica_id.map_err(|error| error.to_string())? {
                     Some(ReplicaRecord::Exists(replica_id)) => replica_id,
-                    // The removal was confirmed before, and the deletion was interrupted.
+                    // The removal was already confirmed, but the deletion was interrupted.
                     Some(ReplicaRecord::Removed) => return Ok(true),
                     None => ReplicaId::of_store(me.store),
                 }

@@ -1,21 +1,21 @@
 //! Online resharding by bulk copy, change-log catch-up and cutover: imports rows into a new cohort.
 //! This task runs on the new cohort's leader.
 //!
-//! The slices are imported one after the other. For each slice, this leader first copies the stored
-//! rows from the old cohort, and then the writes that were made meanwhile (the change log), in
-//! chunks that its own group replicates. Then the old cohort freezes the slice, and this one takes
-//! it over. [`skein_cohort::ownership`] explains why that is safe whatever fails in between. The
-//! progress is part of the replicated state, so the next leader continues from there. It is also
-//! reported to the catalog until the catalog shows it.
+//! The slices are imported one at a time. For each slice, this leader first copies the stored rows
+//! from the old cohort, and then the writes made in the meantime (the change log), in chunks that
+//! its own group replicates. The old cohort then freezes the slice, and the new cohort takes it
+//! over. [`skein_cohort::ownership`] explains why this is safe despite a failure at any point.
+//! Progress is part of the replicated state, so the next leader can resume the import. The leader
+//! also keeps reporting its progress until the catalog is up to date.
 //!
-//! Copying stored rows is throttled in favour of client writes on both sides, like the copies for
-//! new replicas ([`skein_raft::CopyThrottle`]). Copying the change log is not, because it must
-//! outpace the writes.
+//! Copying stored rows is throttled in favour of client writes in both cohorts, as it is for new
+//! replicas ([`skein_raft::CopyThrottle`]). Copying the change log is not throttled in this way,
+//! because it must outpace the writes.
 //!
 //! Memory use is one chunk per importing cohort. A peer imports only a few slices at a time,
-//! because the old cohort keeps a change log for each. The change log has a small capacity, whereas
-//! copying the stored rows may take hours, so it is drained throughout the copy, even for rows that
-//! have not arrived yet. This is safe because a row's versions can be applied in any order.
+//! because the old cohort keeps a change log for each. Copying the stored rows may take hours and
+//! the change log has a small capacity, so the log is drained throughout the copy, even for rows
+//! that have not arrived yet. This is safe because a row's versions can be applied in any order.
 
 use crate::peer::handle::Cell;
 use crate::peer::jobs::JobReport;
@@ -175,8 +175,8 @@ impl Job for Reshard {
     }
 }
 
-/// Whether a cohort has received all stored rows of a slice, so that the old cohort may have frozen
-/// it.
+/// Whether a cohort has received all stored rows of a slice, in which case the old cohort may have
+/// frozen the slice.
 fn has_stored_rows(cohort: &Cohort) -> bool {
     cohort.ownership().import.as_ref().is_some_and(|it| it.at.is_empty() && it.since != TxClock::ZERO)
 }
@@ -268,7 +268,7 @@ impl PeerState {
         self.report_cohort(report).await;
     }
 
-    /// Sends a request to the leader of the cohort that has a slice.
+    /// Sends a request to the leader of the cohort that holds a slice.
     async fn ask_exporter(
         &self,
         slice_move: &SliceMove,
@@ -300,7 +300,7 @@ impl PeerState {
         handoff_response(response.ok_or(Interrupted::Anew)?)
     }
 
-    /// Checks that the resharding is still wanted and that this peer still leads.
+    /// Checks that the resharding should continue and that this peer is still the leader.
     fn check_wanted(&self, change: &Resharding, cohort: &Cohort) -> Result<(), Interrupted> {
         let state = self.catalog_state();
         let wanted = state.resharding.as_ref().is_some_and(|now| now.since == change.since);
@@ -386,7 +386,8 @@ impl PeerState {
             else {
                 return Err(Interrupted::Anew);
             };
-            // If this host exports the rows itself, `piece.wait` already includes its delay.
+            // If this host exports the rows itself, `piece.wait` already includes the local
+            // throttling delay.
             let here = match host == self.me().host {
                 true => Duration::ZERO,
                 false => {

@@ -38,7 +38,7 @@ const APPS_RETAIN: Retain = Retain::Micros(10_000_000);
 #[derive(Default)]
 pub(crate) struct ApplyRetention {
     warned: Option<Instant>,
-    /// The origin of the clock that measures `ages`.
+    /// The reference instant from which `ages` is measured.
     began: Option<Instant>,
     ages: BTreeMap<RaftGroupId, Ages>,
 }

@@ -1,8 +1,8 @@
 //! The job runner, which supervises all background work of a peer.
 //!
-//! A [`Job`] does its work in steps. The runner decides on which peer and when the next step runs,
-//! retries a failed step with exponential backoff, raises an alert if it keeps failing, records the
-//! job's status, and ends the job when the peer stops.
+//! A [`Job`] does its work in steps. The runner decides when and on which peer the next step runs,
+//! retries a failed step with exponential backoff, raises an alert if the step keeps failing,
+//! records the job's status, and ends the job when the peer stops.
 
 use crate::peer::handle::Cell;
 use crate::peer::jobs::JobReport;

@@ -3,10 +3,10 @@
 //!
 //! The leader of each cohort checks its pending transactions. If one has been pending for a while,
 //! the leader queries the anchor and, if the attempt is staged, all participants.
-//! [`skein_cohort::two_phase`] describes how their responses are interpreted. At first these
-//! requests change nothing. After a longer time, cohorts that have not prepared or staged the
-//! attempt reject it permanently, so that its locks can be released. Several peers may do this
-//! concurrently, because the anchor's record is authoritative.
+//! [`skein_cohort::two_phase`] describes how their responses are interpreted. Initially, these
+//! requests have no side effects. After a longer timeout, cohorts that have not prepared or staged
+//! the attempt reject it permanently, so that its locks can be released. Several peers can safely
+//! run recovery concurrently, because the anchor's record is authoritative.
 
 use crate::peer::routing::router::unexpected;
 use crate::peer::routing::routes::{Place, Routes};
@@ -151,7 +151,8 @@ impl PeerState {
     }
 
     /// Returns the status of a transaction that has no commit record. Fails if the transaction is
-    /// old enough for its record to have been removed, because it may then have committed.
+    /// old enough for its record to have been removed, because a commit cannot be ruled out in that
+    /// case.
     fn aborted(&self, id: &TxId) -> Result<TxStatus, RequestError> {
         // Allow for clock skew twice: both the clock that generated the ID and the clock that
         // removed the record may have been ahead.

@@ -28,8 +28,8 @@ const FIRST_TIMEOUT: Duration = Duration::from_millis(50);
 const LAST_MOMENT: Duration = Duration::from_millis(1000);
 /// The timeout for notifying participants of the outcome after responding to the client.
 const SETTLE_WITHIN: Duration = Duration::from_secs(5);
-/// How long to keep notifying participants of an abandoned attempt before the next attempt proceeds
-/// without them.
+/// How long to keep trying to tell participants that an attempt was abandoned before proceeding
+/// with the next attempt anyway.
 const RELEASE_WITHIN: Duration = Duration::from_millis(500);
 /// The initial backoff before trying again to locate rows that are being moved. It doubles on each
 /// retry.
@@ -258,7 +258,8 @@ async fn coordinate(
     let late = || RequestError::TimedOut { waited: started.elapsed() };
     let mut under_way: FuturesUnordered<BoxFuture<'static, Answer>> = FuturesUnordered::new();
     let mut next = NextStep::Send(first);
-    // The plan of the first attempt, until its locks are known to be released.
+    // The plan of the first attempt, kept until that attempt's locks are known to have been
+    // released.
     let mut unreleased = Some(plan.clone());
     let end = loop {
         match next {
@@ -376,7 +377,7 @@ async fn replan(peer: &Arc<PeerState>, plan: &Arc<Plan>, whole: Transaction, unt
     planned.map_or_else(|_| plan.clone(), Arc::new)
 }
 
-/// Waits until the transaction's other coordinator has decided it or has given up.
+/// Waits until the other coordinator has either decided the transaction's outcome or given up.
 async fn follow(
     peer: &Arc<PeerState>,
     plan: &Arc<Plan>,

@@ -80,7 +80,7 @@ async fn a_batch_is_written_at_one_time_in_all_cohorts_or_refused_in_all() {
     let refused = peers.cell(3).write(batch(peers.cell(3), ops.clone()), soon()).await.unwrap();
     assert_eq!(refused, TxOutcome::Refused(Refusal::Collision { op: 3 }));
     // One changed row is also enough to reject the batch. The returned timestamp is the latest
-    // among all its rows.
+    // among all rows in the batch.
     ops[3] = op(&keys[3], WriteOp::Hold);
     let later = peers.put(1, &keys[0], "9").await;
     let stale = Transaction { condition: Some(time), ..batch(peers.cell(3), ops.clone()) };
@@ -147,8 +147,8 @@ async fn transfer(cell: &Cell, from: &str, to: &str) -> Result<bool, RequestErro
     Ok(matches!(cell.write(tx, Instant::now() + Duration::from_secs(10)).await?, TxOutcome::Committed(_)))
 }
 
-/// While `meanwhile` runs, makes transfers between all accounts through the given peers and checks
-/// that scans always return the same total.
+/// Transfers units between all accounts through the given peers, concurrently with `meanwhile`, and
+/// checks that scans always return the same total.
 async fn bank(peers: &mut Peers, through: &[u64], meanwhile: impl AsyncFnOnce(&mut Peers)) -> (u64, u64) {
     let over = Arc::new(AtomicBool::new(false));
     let (done, scanned) = (Arc::new(AtomicU64::new(0)), Arc::new(AtomicU64::new(0)));

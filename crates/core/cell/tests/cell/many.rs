@@ -82,7 +82,8 @@ async fn a_peer_that_keeps_no_catalog_tells_who_leads_it_also_when_the_leader_di
     let mut peers = Peers::new();
     peers.start_all(4).await;
     peers.put_atlas(1, &[&[1, 2, 3]]).await;
-    // The catalog starts with one member, and cannot survive losing that member until it has three.
+    // The catalog starts with one member, and cannot survive the loss of that member until it has
+    // grown to three members.
     peers.until_catalog_voters(1, 3).await;
     let before = peers.catalog_leader(4, None).await;
     let catalog = peers.cell(4).monitor().status(soon()).await.catalog;
@@ -109,7 +110,7 @@ async fn a_scan_over_four_cohorts_is_one_snapshot_in_key_order() {
     for host in 1..=3 {
         assert_eq!(peers.scan(host, 1, 0, 7).await, wanted, "through {host}");
     }
-    // Slices read through different peers together cover the whole table.
+    // Together, the slices read through different peers cover the whole table.
     for nslices in [2, 8] {
         let mut all = Vec::new();
         for slice in 0..nslices {
@@ -396,7 +397,7 @@ async fn reading_at_the_current_time_of_a_follower_does_not_advance_the_clock() 
         peers.put(follower, "a", "1").await;
     }
     // An election may advance timestamps by three seconds. If the reads had used the timestamp
-    // ceiling, they would have advanced them by fifteen seconds.
+    // ceiling, timestamps would have advanced by fifteen seconds.
     assert!(lead(peers.put(1, "a", "2").await) < before + 7_000_000);
     peers.stop().await;
 }

@@ -99,8 +99,8 @@ impl Peers {
     }
 
     async fn open(&mut self, host: u64, solo: bool) {
-        // The first host initially has no seed addresses. The other hosts use it as their seed, and
-        // after a restart it uses the second host.
+        // The first host is the seed for all other hosts. It initially has no seed addresses of its
+        // own, but uses the second host after a restart.
         let others: &[u64] = if self.drives.is_empty() { &[] } else { &[1, 2] };
         let (store, drives) =
             self.drives.entry(host).or_insert_with(|| (StoreId(100 + host), MemDrives::new())).clone();
@@ -180,7 +180,7 @@ impl Peers {
 
     /// Waits until leadership has been stable for three seconds, which is longer than both a lease
     /// and the leader placement check interval. On a busy machine a leader may lose an occasional
-    /// election, but a recurring fault never allows three stable seconds.
+    /// election, but with a recurring fault, leadership never stays stable for that long.
     pub async fn until_leaders_stay(&self, why: &str) {
         for _ in 0..10 {
             let terms = self.terms(1);

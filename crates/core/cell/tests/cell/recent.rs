@@ -12,7 +12,7 @@ async fn recent(cell: &Cell, key: &str, age: Duration) -> ReadReply {
     cell.read_recent(TABLE, Bytes::copy_from_slice(key.as_bytes()), age, soon()).await.unwrap()
 }
 
-/// The keys and timestamps returned by a scan, and its upper bound.
+/// Returns a scan's upper timestamp bound, along with the keys and timestamps of its rows.
 async fn rows(mut scan: skein_cell::Scan) -> (TxClock, Vec<(Bytes, TxClock)>) {
     let mut out = Vec::new();
     loop {

@@ -16,7 +16,7 @@ fn request(since: Option<TxClock>) -> WatchRequest {
 
 type Version = (Bytes, TxClock);
 
-/// All versions after `since` up to `until`, ordered by timestamp and then by key.
+/// All versions after `since` and up to `until`, ordered by timestamp and then by key.
 async fn history(cell: &Cell, since: TxClock, until: TxClock) -> Vec<Version> {
     let window = ScanWindow { pick: Pick::Between, since, until: Some(until) };
     let request = ScanRequest { window, ..whole_table(None) };

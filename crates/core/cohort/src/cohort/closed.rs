@@ -71,7 +71,7 @@ impl Cohort {
         closed
     }
 
-    /// Records the leader's response to a request for a closed timestamp that was sent at `asked`.
+    /// Records a closed timestamp received from the leader. `asked` is when the request was sent.
     pub fn learn_closed(&self, closed: Closed, asked: Instant) {
         locked(&self.inner.shared.closed).learn(closed, asked);
         self.inner.group.want(closed.position);

@@ -85,14 +85,15 @@ impl Cohort {
     }
 
     /// Returns whether this cohort owns the rows in `about` and has exposed no timestamp later than
-    /// `at` since the leader of `term` advanced its clock to `at`. The result holds at some instant
-    /// after the call. Returns false if the leader cannot determine this or is in a different term.
+    /// `at` since the leader of `term` advanced its clock to `at`. The result reflects the state at
+    /// some instant after the call began. Returns false if the leader cannot determine the result
+    /// or is in a different term.
     ///
     /// A multi-cohort transaction may be acknowledged, with a timestamp from another cohort, before
     /// this cohort learns of the commit. If the caller queries every cohort that could have
     /// assigned the timestamp, one of them reports it. `beyond` indicates that some cohorts are not
     /// queried. In that case this method waits for all transactions that may have received their
-    /// timestamp from those cohorts.
+    /// timestamp from an unqueried cohort.
     ///
     /// # Errors
     ///

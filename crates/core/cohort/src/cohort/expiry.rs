@@ -60,8 +60,8 @@ impl Cohort {
         }
     }
 
-    /// Deletes all rows after the cursor whose values have expired, the earliest first. A row that
-    /// was written again in the meantime is kept. Adds the number of deleted rows to `deleted`.
+    /// Deletes all expired rows after the cursor, in order of expiry. A row that has been rewritten
+    /// in the meantime is kept. Adds the number of deleted rows to `deleted`.
     ///
     /// `draw` generates a transaction ID that routes to the cohort that owns the given hash.
     /// `deadline` returns the deadline for each transaction.
@@ -81,8 +81,8 @@ impl Cohort {
         // write may add a row that has already expired.
         let until = shared.leader_state().clock.applied_time(shared.wall());
         // A prepared transaction may write a row that expires before `until`, so the cursor must
-        // not pass its prepare timestamp. The transaction can stay undecided for a long time, so
-        // rows that it has not locked are still deleted.
+        // not pass the transaction's prepare timestamp. Because the transaction can stay undecided
+        // for a long time, rows that it has not locked are deleted without waiting for it.
         let mut settled = shared.locks().earliest().map_or(until, |prepared| until.min(prepared.prev()));
         let mut after = cursor.after.clone();
         loop {
@@ -105,7 +105,8 @@ impl Cohort {
         }
     }
 
-    /// Deletes the given rows that still hold their expired values, and returns the number deleted.
+    /// Deletes each of the given rows if it still holds its expired value, and returns the number
+    /// deleted.
     async fn delete_if_expired(
         &self,
         ended: &[ExpiredRow],

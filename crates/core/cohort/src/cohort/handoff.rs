@@ -155,8 +155,8 @@ impl Cohort {
     ///
     /// # Errors
     ///
-    /// [`RequestError::TransactionsPending`] while multi-cohort transactions are undecided here;
-    /// [`RequestError::StaleHandoff`] if the epoch has ended.
+    /// [`RequestError::TransactionsPending`] while this cohort has undecided multi-cohort
+    /// transactions; [`RequestError::StaleHandoff`] if the epoch has ended.
     pub async fn open_import(
         &self,
         epoch: u64,
@@ -224,8 +224,8 @@ impl Cohort {
         // Start the change log. It captures every write applied from now on; earlier writes are
         // already in the row store.
         let change_log = shared.change_logs.begin(of, frozen(&self.ownership(), &of), Instant::now());
-        // Check again, because the change log misses a freeze that was applied while it was being
-        // created.
+        // Check again, because a freeze applied during the creation of the change log would be
+        // missing from the log.
         if let Some(ceiling) = frozen(&self.ownership(), &of) {
             shared.change_logs.frozen(slice, to, epoch, ceiling);
         }
@@ -244,8 +244,8 @@ impl Cohort {
         Ok(ExportStart { change_log, settled, horizons, rows })
     }
 
-    /// Returns about `bytes_max` bytes of rows newer than `since`, starting at a position (empty
-    /// for the start).
+    /// Returns about `bytes_max` bytes of rows newer than `since`, starting at the given position.
+    /// An empty position means the beginning.
     ///
     /// # Errors
     ///
@@ -263,8 +263,8 @@ impl Cohort {
         let from = ExtractPosition::decode(&from).ok_or(RequestError::StaleHandoff)?;
         let rows: Rows = self.rows();
         let extract = Extract { slice: given.slice, of: given.of, since };
-        // Record the change log's length first. The rows read below already reflect all of these
-        // items.
+        // Record the change log's length first, so that the rows read below reflect every item up
+        // to that point.
         let logged = self.inner.shared.change_logs.items(change_log);
         let (began, start) = (Instant::now(), from.clone());
         let read = blocking(move || rows.extract(&extract, &from, bytes_max)).await;
@@ -322,9 +322,9 @@ impl Cohort {
     ///
     /// # Errors
     ///
-    /// [`RequestError::TransactionsPending`] while multi-cohort transactions on its rows are
-    /// undecided. Retry immediately, because no new ones begin meanwhile.
-    /// [`RequestError::StaleHandoff`] if this is not the current epoch.
+    /// [`RequestError::TransactionsPending`] while multi-cohort transactions on the slice's rows
+    /// are undecided. Retry immediately, because new transactions are blocked in the meantime.
+    /// [`RequestError::StaleHandoff`] if the given epoch is not the current one.
     pub async fn freeze(&self, of: ChangeLogScope, deadline: Instant) -> Result<(), RequestError> {
         let ChangeLogScope { slice, to, epoch, .. } = of;
         self.change_ownership(OwnershipCommand::Freeze(OwnershipStep::Freeze { slice, to, epoch }), deadline)
@@ -355,8 +355,8 @@ impl Cohort {
         self.change_ownership(OwnershipCommand::Step { step, records: Vec::new() }, deadline).await
     }
 
-    /// Changes ownership and waits until the change is durable. If an error is returned that did
-    /// not come from the sequencer, the change may still take effect.
+    /// Changes ownership and waits until the change is durable. The change may still take effect
+    /// after an error, unless the error came from the sequencer.
     async fn change_ownership(
         &self,
         command: OwnershipCommand,

@@ -228,9 +228,9 @@ pub(super) fn unfinished(error: skein_storage::Unfinished) -> RequestError {
     RequestError::overloaded(error.to_string())
 }
 
-/// Whether a client of this cell sent the operation. The cell's own operations, such as the
-/// deletion of an expired row or a write replicated from another cell, must not be rejected for
-/// their cost.
+/// Whether a client of this cell sent the operation. Internal operations, such as deleting an
+/// expired row or applying a write replicated from another cell, must not be rejected as too
+/// expensive.
 fn is_of_client(op: &RowOp) -> bool {
     !op.table.is_reserved() && Origin::is_local(op.origin) && !matches!(op.expect[..], [Expect::Expired(_)])
 }

@@ -31,7 +31,7 @@ impl Cohort {
     }
 
     /// Waits until this replica is the leader and is serving rows. Returns an error if that can
-    /// never happen. A replica whose disk fails later continues to serve reads; see
+    /// never happen. If its disk subsequently fails, the replica continues to serve reads; see
     /// [`Cohort::failure`].
     pub async fn leads(&self) -> Result<(), RequestError> {
         let shared = &self.inner.shared;

@@ -1,17 +1,17 @@
 //! The cohort leader's participant and anchor roles in two-phase commit. Handles requests from
 //! coordinators and transaction recovery, and blocks readers where necessary.
 //!
-//! **Reads concurrent with undecided writes.** An attempt that a cohort prepared at timestamp p
-//! commits, if at all, at a timestamp t at or after p. A read at an explicit timestamp before p is
-//! not affected. A read at or after p of a row that the attempt writes waits for the attempt to
-//! finish.
+//! **Reads concurrent with undecided writes.** If a cohort prepares an attempt at timestamp `p`,
+//! the attempt can commit only at a timestamp `t >= p`. A read at an explicit timestamp before `p`
+//! is not affected. A read at or after `p` waits for the attempt to finish if the attempt writes
+//! the requested row.
 //!
 //! A current read first waits for any attempt that has locked its row, because that transaction may
-//! already have been acknowledged. The read then chooses its timestamp, which is t or later because
-//! the outcome has been applied here. An attempt prepared in the meantime was unacknowledged when
-//! the read began, so the read uses a timestamp just before that attempt's p and does not wait
-//! again. A request for a scan timestamp likewise waits only once, for all attempts that are
-//! prepared when it arrives.
+//! already have been acknowledged. The read then chooses its timestamp, which is `t` or later
+//! because this cohort has applied the outcome. An attempt prepared in the meantime was
+//! unacknowledged when the read began, so the read uses a timestamp just before that attempt's `p`
+//! and does not wait again. A request for a scan timestamp likewise waits only once, for all
+//! attempts that are already prepared when it arrives.
 
 use crate::cohort::look_up::{Allowance, LookUpRequest};
 use crate::cohort::{At, Cohort, has_all};
@@ -93,8 +93,8 @@ impl Cohort {
             }
             let command = Command::Begin { begin: begin.clone(), given_up, observed };
             match self.put(&leadership, command, until, deadline, id).await? {
-                // The rejection was not written to the log, so confirm leadership to prove that it
-                // was based on the latest row versions.
+                // The rejection was not written to the log, so confirm leadership to prove that the
+                // decision was based on the latest row versions.
                 Some(standing @ TxState::Refused(_)) => {
                     self.confirm(&leadership, deadline).await?;
                     return Ok(standing);
@@ -145,8 +145,9 @@ impl Cohort {
         }
     }
 
-    /// Reports that all participants of a committed transaction know its outcome, so that its
-    /// anchor can remove its record. With `at_once`, the removal is written promptly.
+    /// Reports that all participants in a committed transaction know the outcome, so that the
+    /// anchor can remove the transaction's record. If `at_once` is set, the removal is written
+    /// promptly.
     pub async fn settled(&self, id: TxId, at_once: bool, deadline: Instant) -> Result<(), RequestError> {
         let (leadership, ..) = self.observe()?;
         let command = Command::Settled { id: id.clone(), at_once };

@@ -51,8 +51,8 @@ impl Cohort {
 
 impl ReplicaCopy {
     /// Stops the replica and completes the copy, using the group's empty log on the target drive.
-    /// Requests in progress are given `grace` to finish. The caller then opens either the original
-    /// or, if this call succeeded, the copy.
+    /// Requests in progress have up to `grace` to finish. The caller then opens either the original
+    /// or the copy, but may open the copy only if this call succeeded.
     pub async fn finish(&self, log: &GroupLog, grace: Duration) -> Result<(), RelocationError> {
         self.cohort.inner.relocating.store(true, Ordering::Release);
         self.cohort.finish_requests(grace).await;

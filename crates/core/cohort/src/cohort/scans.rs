@@ -26,7 +26,7 @@ pub struct ScanOptions {
     pub until: Option<TxClock>,
     /// The first key.
     pub key: Bytes,
-    /// On the first key, start with its newest version at or before this timestamp.
+    /// For the first key, the scan starts with the newest version at or before this timestamp.
     pub time: TxClock,
     /// The end key (exclusive).
     pub end: Option<Bytes>,
@@ -119,17 +119,17 @@ impl Cohort {
         Ok(time)
     }
 
-    /// Returns the next rows of a scan at the fixed timestamp `spec.window.until`, starting at a
-    /// position, and the position to resume from (`None` at the end). An empty chunk does not imply
-    /// the end of the scan.
+    /// Continues a scan from the given position at the fixed timestamp `spec.window.until`. Returns
+    /// the next rows and the position to resume from (`None` at the end). An empty chunk does not
+    /// imply the end of the scan.
     ///
     /// The history at that timestamp stays readable for [`crate::KEPT_FOR`]. The replica keeps no
     /// other state for the scan, so a new leader can resume it. Large chunks are read on a blocking
     /// thread ([`blocking`]), so that a long scan does not delay writes.
     ///
     /// A leader has promised the timestamp with [`Cohort::promise`], in this cohort or in another
-    /// cohort of the same scan. It may therefore be arbitrarily far ahead of this machine's wall
-    /// clock: clocks differ, and the promise pushes this cohort's clock ahead.
+    /// cohort involved in the scan. The timestamp may therefore be arbitrarily far ahead of this
+    /// machine's wall clock: clocks differ, and the promise pushes this cohort's clock ahead.
     ///
     /// # Errors
     ///
@@ -272,7 +272,7 @@ pub(crate) async fn read_chunk(
         match next.map_err(|error| shared.note(error))? {
             Some(next) if out.is_empty() => from = next,
             next => {
-                // Return a row that exceeds the budget without yielding. Otherwise, many scans
+                // If a row exceeds the budget, return it without yielding. Otherwise, many scans
                 // could each load an oversized row before any of them had accounted for the memory.
                 let value = out.last().and_then(|row| row.value.as_ref());
                 let is_oversized = value.is_some_and(|value| budget.bytes < value.bytes.len());

@@ -9,7 +9,7 @@ use tokio::time::Instant;
 impl Cohort {
     /// Makes the store's current state durable, so that the log can be purged soon after.
     ///
-    /// An error other than corruption changes nothing, and the call may be retried.
+    /// After any error other than corruption, the state is unchanged and the call may be retried.
     pub async fn checkpoint(&self) -> Result<(), RequestError> {
         self.inner.group.checkpoint().await.map_err(RequestError::from)
     }
@@ -56,9 +56,8 @@ impl Cohort {
         self.inner.group.close().await;
     }
 
-    /// Stops the replica immediately and deletes all its data: it retires the replica's ID and
-    /// removes its store and its log. The caller must ensure that the cohort no longer depends on
-    /// the replica.
+    /// Stops the replica immediately, retires its ID, and deletes all its data (the store and the
+    /// log). The caller must ensure that the cohort no longer depends on the replica.
     ///
     /// # Errors
     ///

@@ -70,14 +70,14 @@ pub struct CohortOptions {
     pub scans_at_once: Arc<Semaphore>,
     /// Limits the memory used by expensive transactions across all cohorts on the peer.
     pub look_ups: Arc<LookUpPool>,
-    /// The maximum size in bytes of change logs, which hold writes to rows that are moving to other
-    /// cohorts. If it is too low, the importers have to read all rows again.
+    /// The size limit, in bytes, for change logs, which hold writes to rows that are moving to
+    /// other cohorts. If the limit is too low, the importers have to read all rows again.
     pub change_logs_bytes_max: usize,
     /// How long history stays readable after the last request of a scan:
     /// [`KEPT_FOR`](crate::KEPT_FOR), except in tests.
     pub scans_kept_for: Duration,
-    /// The store is checkpointed, and the log purged, when the log holds this many bytes since the
-    /// last checkpoint.
+    /// The store is checkpointed and the log is purged once the log has grown by this many bytes
+    /// since the last checkpoint.
     pub checkpoint_log_bytes: u64,
 }
 
@@ -90,7 +90,7 @@ impl Cohort {
     ///
     /// # Errors
     ///
-    /// Fails if the replica cannot run. No task is left running.
+    /// Fails if the replica cannot run, in which case no tasks are left running.
     pub async fn open(options: CohortOptions) -> Result<Cohort, RequestError> {
         let (drives, id) = (options.drives.clone(), options.group);
         let replica_id = Beginning {

@@ -60,8 +60,8 @@ impl Cohort {
             let submitted = self.submit(&leadership, command, deadline)?;
             let since = submitted.since;
             match self.answer(submitted, deadline, &tx.id).await? {
-                // The rejection was not written to the log, so confirm leadership to prove that it
-                // was based on the latest row versions.
+                // The rejection was not written to the log, so confirm leadership to prove that the
+                // decision was based on the latest row versions.
                 Reply::Done(outcome @ Outcome::Refused(_)) if !recorded_always => {
                     self.confirm(&leadership, deadline).await?;
                     return Ok(outcome);
@@ -149,9 +149,9 @@ impl Cohort {
     /// learns of its predecessor's scans only when they resume, so it does not advance any horizon
     /// until [`scans_kept_for`](crate::CohortOptions::scans_kept_for) has elapsed.
     ///
-    /// `over` is the latest target atlas (see [`Cohort::start_import`]) up to which the caller
-    /// knows all targets to be complete. Horizons do not advance while this cohort is involved in a
-    /// later target; see
+    /// The caller knows that all target atlases (see [`Cohort::start_import`]) up to and including
+    /// `over` are complete. Horizons do not advance while this cohort is involved in a later
+    /// target; see
     /// [`Ownership::keeps_horizons`](crate::rules::ownership::Ownership::keeps_horizons).
     pub async fn raise_horizons(
         &self,

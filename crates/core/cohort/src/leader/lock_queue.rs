@@ -1,7 +1,8 @@
 //! A FIFO queue of requests that are waiting for row locks.
 //!
-//! No request overtakes an earlier request for any of the same rows, so small transactions cannot
-//! block a large one forever: it waits only for the current locks and for earlier requests.
+//! No request overtakes an earlier request for any of the same rows. A large transaction therefore
+//! waits only for the current locks and for earlier requests, and cannot be starved by small
+//! transactions.
 
 use crate::rules::lock_table::Row;
 use hashbrown::HashMap;

@@ -34,7 +34,7 @@ use std::time::Duration;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, mpsc, watch};
 use tokio::time::Instant;
 
-/// How long clients wait after leadership is lost to learn whether their entries committed anyway.
+/// After leadership is lost, how long clients wait to learn whether their entries committed anyway.
 const GRACE: Duration = Duration::from_millis(500);
 /// The maximum number of requests dequeued at a time.
 const BATCH_MAX: usize = 4096;
@@ -232,8 +232,8 @@ impl Proposer {
         }
     }
 
-    /// Starts or ends a leadership period to match the Raft role, and gives up on entries that take
-    /// too long.
+    /// Starts or ends a leadership period to match the Raft role, and stops waiting for entries
+    /// that take too long to resolve.
     fn follow(&mut self) {
         let role = *self.role.borrow_and_update();
         let over = self.state.leadership.as_ref().is_some_and(|leadership| {
@@ -258,8 +258,8 @@ impl Proposer {
             let max = self.in_flight_max;
             let settling = self.state.settling.take_if(|leadership| {
                 // The previous period is settled if it has no entries in flight or belongs to an
-                // earlier term. In the latter case, applying an entry from this term has resolved
-                // all of its entries.
+                // earlier term. In the latter case, all of that period's entries were resolved when
+                // an entry from the current term was applied.
                 leadership.term != role.term || max <= leadership.in_flight.available_permits()
             });
             drop(settling);

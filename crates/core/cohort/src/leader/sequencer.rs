@@ -58,8 +58,8 @@ pub struct Observed {
     pub fired: Vec<Fired>,
     /// The transaction's operations on indexed tables.
     pub indexed: Vec<Indexed>,
-    /// The positions of replicated writes that have already been received. These duplicates do not
-    /// count as conflicts when they lose.
+    /// The positions of replicated writes that have already been received. If such a duplicate
+    /// loses to another version, it does not count as a conflict.
     pub repeated: BTreeSet<usize>,
 }
 
@@ -130,8 +130,8 @@ pub enum Verdict {
     },
     /// The lookup is too old. Repeat it and submit the request again.
     Reread,
-    /// A required row value will not be in the store until entry `sequence` is applied. Repeat the
-    /// lookup after that.
+    /// A required row value will not be in the store until entry `sequence` is applied. Wait for
+    /// that entry, and then repeat the lookup.
     RereadAfter {
         /// The entry that contains the value.
         sequence: u64,
@@ -171,8 +171,8 @@ pub enum Verdict {
     StaleHandoff,
 }
 
-/// Whether a transaction's outcome depends on the state of its rows, so that they must be looked up
-/// first.
+/// Whether a transaction's outcome depends on the state of its rows, in which case they must be
+/// looked up first.
 pub fn depends_on_rows(tx: &Transaction) -> bool {
     tx.condition.is_some()
         || tx.ops.iter().any(|op| {
@@ -504,9 +504,9 @@ impl Sequencer {
 
     /// Checks the transaction's conditions, and computes the new values of rows that it changes.
     ///
-    /// `issue` returns a write timestamp later than a given timestamp. It is called only if a value
-    /// has a TTL, because expiry is evaluated at the write timestamp. If `commits` is false, the
-    /// transaction is only prepared.
+    /// `issue` returns a write timestamp later than the given lower bound. It is called only if a
+    /// value has a TTL, because expiry is evaluated at the write timestamp. If `commits` is false,
+    /// the transaction is only prepared.
     fn plan(
         &self,
         issue: &mut impl FnMut(TxClock) -> TxClock,
@@ -565,7 +565,7 @@ impl Sequencer {
             let latest = stored.at(at);
             judged.latest = judged.latest.max(latest.time);
             // Commit after the replicated write's origin timestamp, so that a later client write to
-            // the row supersedes it in every cell.
+            // the row supersedes the replicated write in every cell.
             if let Some(origin) = op.origin.filter(|_| !planted::is(Bug::ClockNotRaised)) {
                 judged.latest = judged.latest.max(origin.time);
             }
@@ -619,8 +619,8 @@ impl Sequencer {
         };
         match computed {
             Some(result) => Ok(result.clone()),
-            // If the patch is too expensive for the sequencer, repeat the lookup and apply the
-            // patch there.
+            // If the patch is too expensive for the sequencer, apply it during a new lookup
+            // instead.
             None => patch.apply(old, budget).map_err(|OverBudget| self.look_after(entry)),
         }
     }
@@ -715,7 +715,7 @@ struct ProposedValues {
 }
 
 impl ProposedValues {
-    /// Above this size, values that have reached the store are dropped.
+    /// When the cache exceeds this size, values that have reached the store are evicted.
     const BYTES_MAX: usize = 16 << 20;
 
     /// The value that an entry proposed for a row.

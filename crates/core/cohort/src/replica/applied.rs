@@ -19,8 +19,8 @@ impl Shared {
         locked(&self.closed).applied(position);
     }
 
-    /// Resets the applied position after the store is opened or received from another replica. Its
-    /// recent writes are unknown.
+    /// Resets the applied position after the store is opened or received from another replica. In
+    /// either case, the store's recent writes are unknown.
     pub(crate) fn reset_applied(&self, position: u64) {
         locked(&self.recent).forget();
         locked(&self.closed).applied(position);

@@ -1,4 +1,4 @@
-//! Notifies the dispatchers on this peer of new events, so that they need not poll for them.
+//! Notifies this peer's dispatchers when new events arrive, so that they need not poll.
 
 use crate::rules::entry::Write;
 use skein_model::apps::EventKey;

@@ -8,9 +8,9 @@
 //! unfetched changes exceed the size limit, the importer starts a new change log. It then rescans
 //! the rows for everything written since the previous change log was created.
 //!
-//! The chunks already contain the versions that were written before their rows were read, so the
-//! change log omits them. Otherwise the importer would have to insert each of them below later
-//! versions, which costs many times more than a new version.
+//! The chunks already contain any versions written before the rows were read, so the change log
+//! omits those versions. Otherwise the importer would have to insert each one beneath later
+//! versions, which is many times more expensive than adding a new version.
 //!
 //! Items are stored consecutively. All integers are little-endian:
 //!
@@ -167,7 +167,7 @@ struct ReadProgress {
 }
 
 impl ReadProgress {
-    /// Beyond this number, adjacent chunks are merged in pairs.
+    /// When the number of chunks exceeds this limit, adjacent chunks are merged in pairs.
     const CHUNKS_MAX: usize = 1024;
 
     fn note(
@@ -231,7 +231,8 @@ pub struct ChangeLogChunk {
 pub(crate) struct ChangeLogs {
     change_logs: Mutex<Kept>,
     any: AtomicBool,
-    /// The maximum number of unfetched bytes. Above it, the largest change log is dropped.
+    /// The maximum number of unfetched bytes. If this limit is exceeded, the largest change log is
+    /// dropped.
     bytes_max: usize,
 }
 

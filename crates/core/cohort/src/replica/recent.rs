@@ -1,9 +1,9 @@
 //! The change feed's in-memory buffer: the names (table and key) of recently written rows, in
-//! timestamp order. Watchers get changes from here without a scan of the table.
+//! timestamp order. Watchers read changes from this buffer instead of scanning the table.
 //!
-//! This contains only names and timestamps; the values are in the store. Names are recorded only
-//! while there are watchers, and up to [`BYTES_MAX`] bytes. Older changes must be found in the
-//! history.
+//! The buffer holds only names and timestamps; the values are in the store. It records names only
+//! while there are watchers, and is limited to [`BYTES_MAX`] bytes. Older changes must be read from
+//! the history.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -23,8 +23,9 @@ const FORGET_AFTER: Duration = Duration::from_secs(30);
 /// The number of names checked before the lock is released.
 const LOOKED_AT_MAX: usize = 16 << 10;
 
-/// The position up to which a watcher has received all changes: everything before `time`, and at
-/// `time` the rows up to `key`, or all rows if there is no key.
+/// The position up to which a watcher has received all changes. It covers everything before `time`,
+/// plus the rows up to `key` that were written at `time`. If there is no key, it covers all rows
+/// written at `time`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ChangesAt {
     /// The timestamp.

@@ -260,7 +260,7 @@ fn position_of(rows: &Rows) -> Result<u64, MachineError> {
     position_at(split_head(stored)?.1)
 }
 
-/// The last entry applied to these rows, which the group's log must therefore have reached. Returns
+/// The last entry applied to these rows. The group's log must extend at least this far. Returns
 /// `None` if the rows are empty or were received as a snapshot. Used to inspect a replica that is
 /// not running.
 ///
@@ -463,8 +463,8 @@ fn finish(
 ) -> Result<(Rows, Predecessor), MachineError> {
     let position = position_at(place.clone()).map_err(|e| MachineError::Refused(e.to_string()))?;
     let import = staged.import.take().ok_or_else(cut_short)?;
-    // Take the last effective entry from the source replica's applied state, which was copied with
-    // the store.
+    // Read the last entry that took effect from the source replica's applied state, which was
+    // copied with the store.
     let counted = match import.applied() {
         Some(stored) => split_head(stored.clone())?.0,
         None => Predecessor::default(),

@@ -1,25 +1,27 @@
 //! State shared by a replica's tasks: the current leadership, its clock, the applied entries, and
 //! the clients waiting for each entry.
 //!
-//! A *leadership* is one uninterrupted period in which this replica leads: one term, one sequencer,
-//! one clock. Requests, entries and waiters name the leadership to which they belong. The sequence
-//! numbers of entries increase across all leaderships of a process run, so a lookup from one
-//! leadership is never mistaken for one from another.
+//! A *leadership period* is an uninterrupted period in which this replica leads, with one term, one
+//! sequencer and one clock. Requests, entries and waiters identify the period to which they belong.
+//! Entry sequence numbers keep increasing for the lifetime of the process, so lookups from
+//! different periods are never confused.
 //!
 //! Invariants, checked by `tests/cohort/replicas` and by each file's unit tests:
-//! * A leadership begins when all entries of earlier terms are applied here. Its clock starts above
-//!   the ceiling found then. Every timestamp that was ever promised, or issued in a valid entry,
-//!   lies at or below that ceiling.
-//! * A waiter receives one response. The response is the result when its entry is applied. It is
-//!   "not written" when the entry can never be applied, because the log has an entry of a later
-//!   term or the entry was void. It is "unknown" when this replica may not find out in time.
-//! * A current read gets its timestamp from the clock of a leadership. It gets its rows only if the
-//!   lease of that leadership's term is valid *afterwards*. At that moment, which is after the
-//!   request arrived, no other replica had led a later term. So every write acknowledged before the
-//!   request was acknowledged either by this replica or before its leadership. Such a write is
-//!   applied here and lies at or before the read timestamp. The response may then be delayed
-//!   arbitrarily. Writes that other leaders acknowledge meanwhile are later than the ceiling, and
-//!   so later than the read timestamp, and they did not end before the read began.
+//! * A leadership period begins once this replica has applied all entries from earlier terms. Its
+//!   clock starts above the ceiling in effect at that point. Every timestamp that was ever
+//!   promised, or issued in a valid entry, is at or below that ceiling.
+//! * A waiter receives exactly one response. If its entry is applied, it receives the result. If
+//!   the entry can never be applied, because it was invalid or the log has an entry from a later
+//!   term, the waiter receives "not written". If this replica may not learn the result in time, the
+//!   waiter receives "unknown".
+//! * A current read takes its timestamp from a leadership period's clock, and returns rows only if
+//!   the lease for that period's term is still valid *afterwards*. This proves that, at some point
+//!   after the request arrived, no other replica had become leader in a later term. Every write
+//!   acknowledged before the request was therefore acknowledged either by this replica or before
+//!   its leadership period began. Such a write has been applied locally, at or before the read
+//!   timestamp. The response can then safely be delayed for any length of time: writes that other
+//!   leaders acknowledge in the meantime did not complete before the read began, and their
+//!   timestamps exceed the ceiling and hence the read timestamp.
 //! * A read at an explicit timestamp needs no lease: timestamps at or below the ceiling are final
 //!   for all later leaders.
 
@@ -150,8 +152,8 @@ pub(crate) struct Shared {
     /// The number of prepared transactions. If there are none, `locks` need not be read.
     locks_held: watch::Sender<usize>,
     any_locks: AtomicBool,
-    /// The latest timestamp that this replica has exposed to any client, or is about to, according
-    /// to the applied entries.
+    /// According to the applied entries, the latest timestamp that this replica has exposed or is
+    /// about to expose to any client.
     max_exposed_time: AtomicU64,
     /// Like `max_exposed_time`, but never estimated from a clock ceiling, so some leader's clock
     /// has actually reached this value.
@@ -185,7 +187,8 @@ pub(crate) struct Shared {
     failure: OnceLock<RequestError>,
     /// Whether new transactions are rejected.
     shutting_down: AtomicBool,
-    /// Holds the reason while a durable entry cannot be applied because the store is full.
+    /// While a full store prevents a durable entry from being applied, holds a description of the
+    /// problem.
     store_full: watch::Sender<Option<String>>,
 }
 
@@ -254,9 +257,10 @@ impl Shared {
         self.leader_state().rows.clone()
     }
 
-    /// Starts a leadership period whose first entry has sequence number `first`, at least two above
-    /// any number used before. Every entry from earlier terms and periods has either been applied
-    /// or never will be. `resumes` indicates that the previous period was in the same term.
+    /// Starts a leadership period whose first entry has sequence number `first`, which exceeds
+    /// every previously used number by at least two. Every entry from earlier terms and periods
+    /// either has been applied or never will be. `resumes` indicates that the previous period was
+    /// in the same term.
     pub(crate) fn begin_leadership(&self, term: u64, first: u64, leader: Option<ReplicaAddr>, resumes: bool) {
         {
             let mut leader_state = self.leader_state();
@@ -278,8 +282,8 @@ impl Shared {
         self.applied_watch.send_replace(first.saturating_sub(1));
     }
 
-    /// Ends the leadership, if there is one. From now on, requests are redirected to `leader`.
-    /// Entries in progress keep their waiters for now.
+    /// Ends the current leadership period, if any. Subsequent requests are redirected to `leader`.
+    /// Clients with in-flight entries continue to wait.
     pub(crate) fn end_leadership(&self, leader: Option<ReplicaAddr>) {
         let ended = {
             let mut leader_state = self.leader_state();
@@ -538,7 +542,7 @@ impl Shared {
         }
     }
 
-    /// Stops waiting for entries up to `sequence`. Their results are unknown here.
+    /// Stops waiting for entries up to `sequence`. This replica does not know their results.
     pub(crate) fn give_up(&self, sequence: u64, why: &str) {
         let lost = {
             let mut waiting = locked(&self.waiting);
@@ -568,8 +572,8 @@ impl Shared {
         }
     }
 
-    /// The reason to report for an unknown outcome: this replica's failure, if any, or else
-    /// `otherwise`.
+    /// The reason to report for an unknown outcome: this replica's failure, if any. `otherwise` is
+    /// the fallback.
     fn why_unknown(&self, otherwise: &str) -> String {
         self.failure().map_or_else(|| otherwise.to_owned(), |failure| failure.to_string())
     }
@@ -596,8 +600,8 @@ impl Shared {
         }
     }
 
-    /// Like [`Shared::fail`], but does not log an error, for expected failures. Returns whether
-    /// this was the first failure.
+    /// Like [`Shared::fail`], but does not log an error. Use this for expected failures. Returns
+    /// whether this was the first failure.
     pub(crate) fn fail_quietly(&self, reason: RequestError) -> bool {
         let first = self.failure.set(reason).is_ok();
         if first {

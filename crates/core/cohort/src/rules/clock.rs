@@ -22,8 +22,8 @@
 //!
 //! **The clock never stalls.** If the wall clock was ahead and is corrected, `hybrid` remains ahead
 //! of it and advances at half speed until the wall clock catches up. Closed timestamps therefore
-//! keep advancing, which watchers and retention depend on. The clocks converge after twice the
-//! original offset.
+//! keep advancing, as watchers and retention require. The time that the clocks take to converge is
+//! twice the original offset.
 
 use skein_model::planted::{self, Bug};
 use skein_model::{HybridClock, TxClock};
@@ -65,8 +65,8 @@ pub enum Wait {
     /// Wait for a higher ceiling and for writes visible to a multi-cohort scan, so that the read
     /// gets the current timestamp.
     ForAll,
-    /// The ceiling has just been raised, or cannot be, so the read uses a timestamp at or below it.
-    /// The read still waits for writes that are visible to a multi-cohort scan.
+    /// The ceiling has just been raised or cannot be raised, so the read uses a timestamp at or
+    /// below it. The read still waits for writes that are visible to a multi-cohort scan.
     ForScans,
     /// Like `ForScans`, but unapplied entries will never be applied on any replica, so no scan can
     /// see them.
@@ -115,8 +115,9 @@ impl CohortClock {
         }
     }
 
-    /// How long a new leader waits before it starts at `ceiling`, so that it issues no timestamps
-    /// in the future. If the ceiling is far ahead, a clock was wrong, and waiting would not help.
+    /// How long a new leader waits before starting its clock at `ceiling`, to avoid issuing
+    /// timestamps that are ahead of the wall clock. If the ceiling is far ahead, some clock must
+    /// have been wrong, so waiting would not help.
     pub fn wait_for(ceiling: TxClock, wall: u64) -> Duration {
         match ceiling.0.saturating_sub(wall) {
             ahead if 2 * CEILING_LEAD_MICROS < ahead => Duration::ZERO,
@@ -194,7 +195,7 @@ impl CohortClock {
         if time <= self.ceiling { Ok(time) } else { Err(time) }
     }
 
-    /// Records that all entries up to `sequence` are applied, and the new replicated ceiling.
+    /// Records the new replicated ceiling, and marks all entries up to `sequence` as applied.
     pub fn applied(&mut self, sequence: u64, ceiling: TxClock) {
         while self.outstanding.front().is_some_and(|(s, _)| *s <= sequence) {
             self.outstanding.pop_front();
@@ -203,9 +204,9 @@ impl CohortClock {
         self.ceiling = self.proposed.iter().fold(ceiling, |least, (_, it)| least.min(*it));
     }
 
-    /// Records a ceiling set by another leader, whose clock was at most one lead interval below it.
-    /// This replica cannot promise timestamps in that interval, because the other leader may issue
-    /// them.
+    /// Records a ceiling set by another leader, whose clock was at most one lead interval below
+    /// that ceiling. This replica cannot promise timestamps in that interval, because the other
+    /// leader may issue them.
     pub fn saw_ceiling(&mut self, ceiling: TxClock) {
         self.hybrid.promise(TxClock(ceiling.0.saturating_sub(CEILING_LEAD_MICROS)));
     }
@@ -307,7 +308,8 @@ impl CohortClock {
     }
 
     /// Called before a multi-cohort transaction is written at a timestamp assigned by another
-    /// cohort. Subsequent writes are ordered after it, as are reads that start once it is applied.
+    /// cohort. Subsequent writes are ordered after the transaction, as are reads that start once it
+    /// has been applied.
     pub fn pass_commit(&mut self, time: TxClock) {
         self.hybrid.promise(time);
     }

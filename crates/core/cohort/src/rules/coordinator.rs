@@ -4,16 +4,16 @@
 //! [`Coordinator`] is a pure state machine: it consumes replies and returns the next requests,
 //! which `tasks/transactions.rs` sends.
 //!
-//! The first attempt asks all participants and the anchor in parallel, and waits only briefly for
-//! locked rows. If it fails, the anchor stages the next attempt, and the locks of the first one are
-//! released. The participants are then asked one after the other, in an order that is the same for
-//! all transactions, and each may wait until the deadline.
+//! The first attempt contacts all participants and the anchor in parallel, and waits only briefly
+//! for locked rows. If it fails, the anchor stages the next attempt, and the first attempt's locks
+//! are released. The participants are then contacted one at a time, in the same order for all
+//! transactions, and each may wait until the deadline.
 //!
 //! **No permanent deadlock.** In attempts after the first, a transaction that is waiting in one
-//! cohort holds locks only in earlier cohorts in the order. A first attempt waits only briefly, and
-//! a single-cohort write holds no locks while it waits. Each cohort grants all of a request's row
-//! locks at once, in arrival order. In the last cohort in which any later attempt is waiting, that
-//! attempt is therefore blocked only by transactions that will finish soon.
+//! cohort holds locks only in cohorts that come earlier in the order. A first attempt waits only
+//! briefly, and a single-cohort write holds no locks while it waits. Each cohort grants all of a
+//! request's row locks at once, in arrival order. Of all the waiting retries, the one furthest
+//! along in the cohort order is therefore blocked only by transactions that will finish soon.
 //!
 //! **No starvation.** Within a cohort, a request never overtakes an earlier request for any of the
 //! same rows, so a later attempt waits only for requests that arrived before it. Each of those
@@ -180,7 +180,7 @@ impl<E: Clone + PartialEq> Coordinator<E> {
         }
     }
 
-    /// Processes a site's reply to the last request that it was sent.
+    /// Processes a site's reply to the most recent request sent to that site.
     pub fn receive(&mut self, to: usize, reply: SiteReply<E>) -> NextStep<E> {
         if let SiteReply::TxState(TxState::Decided(outcome)) = &reply
             && !matches!(self.phase, Phase::Deciding { .. })

@@ -6,17 +6,18 @@
 //! that*, write T2 begins in another cohort with a slower clock and gets the timestamp t2 <= r. The
 //! scan would show T2 without T1.
 //!
-//! The scan therefore needs a moment with two properties: every cohort is already *raised* to r, so
-//! it issues no more timestamps at or below r; and no cohort has *exposed* anything later than r to
-//! a client. T1 was exposed before T2 began. If that was before the moment, it contradicts t1 > r.
-//! If it was after the moment, T2 began later still, which contradicts t2 <= r.
+//! The scan therefore needs an instant M at which two conditions hold: every cohort has been
+//! *raised* to r, so it issues no more timestamps at or below r; and no cohort has *exposed*
+//! anything later than r to a client. This rules out the anomaly above, in which T1 was exposed
+//! before T2 began. If T1 was exposed before M, then `t1 > r` is impossible. If it was exposed
+//! after M, then T2 also began after M, so `t2 <= r` is impossible.
 //!
-//! The scan raises all leaders to r, and then asks each whether it has exposed anything later. A
-//! leader that has not, and that is still the leader in the same term, had also exposed nothing
-//! later at the moment between the two rounds. If any leader has exposed something, the scan
-//! retries with a new r. This is unusual, because a write is exposed only after a sync and a round
-//! trip following the issue of its timestamp. After repeated failures, the leaders are asked to
-//! pause writes briefly, which guarantees success. Correctness does not depend on the pause.
+//! The scan raises all leaders to r, and then asks each whether it has exposed anything later. If
+//! none has, and each still leads in the same term, both conditions held between the two rounds. If
+//! any leader has exposed something later, the scan retries with a new r. Retries are rare, because
+//! a write needs a sync and a round trip between receiving its timestamp and being exposed. After
+//! repeated failures, the leaders are asked to pause writes briefly, which guarantees success.
+//! Correctness does not depend on the pause.
 
 use serde::{Deserialize, Serialize};
 use skein_model::{Slice, TxClock};
@@ -41,7 +42,7 @@ pub enum CutRequest {
         /// How long to pause writes.
         write_pause: Duration,
     },
-    /// Asks whether the leader has exposed nothing later than `at`. See
+    /// Asks the leader to confirm that it has exposed nothing later than `at`. See
     /// [`Cohort::has_shown_nothing_after`](crate::Cohort::has_shown_nothing_after).
     Unshown {
         /// The timestamp to which the leader's clock was advanced.

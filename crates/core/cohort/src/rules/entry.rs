@@ -277,8 +277,8 @@ const WRITE_BYTES_MIN: usize = 11;
 pub(crate) struct Reader(pub(crate) Bytes);
 
 impl Reader {
-    /// Caps an allocation of `count` items, each at least `bytes_min` bytes, at the number that
-    /// could fit in the remaining input.
+    /// Caps an allocation of `count` items at the number that could fit in the remaining input,
+    /// given that each item takes at least `bytes_min` bytes.
     fn at_most(&self, count: u32, bytes_min: usize) -> usize {
         (count as usize).min(self.0.len() / bytes_min)
     }

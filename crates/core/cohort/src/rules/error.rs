@@ -98,7 +98,7 @@ pub enum RequestError {
         /// The leader, as far as this replica knows.
         leader: Option<ReplicaAddr>,
     },
-    /// Another cohort owns the rows or the transaction, or they are moving there now.
+    /// The rows or the transaction belong to another cohort, or are being moved to one.
     #[error("the rows are moving to another cohort")]
     Moved {
         /// Set, with the reason, if an earlier attempt at the same request may have taken effect.
@@ -206,7 +206,7 @@ pub enum RequestError {
     /// This cell has not yet received the rows from the other cells of a replication group.
     #[error("{detail}")]
     Filling {
-        /// What the cell is waiting for, and how to resolve it.
+        /// What the cell is waiting for, and how to resolve the problem.
         detail: String,
     },
 }

@@ -7,7 +7,7 @@
 //!
 //! 1. The importer records the slice and its exporter, under an *epoch* that increases with each
 //!    attempt ([`OwnershipStep::StartImport`]). The exporter records the export
-//!    ([`OwnershipStep::StartExport`]) and from then on raises no horizon.
+//!    ([`OwnershipStep::StartExport`]) and stops advancing its horizons.
 //! 2. The importer copies the stored rows ([`OwnershipStep::ImportRows`]). Then it applies the
 //!    writes made meanwhile, in the exporter's order ([`OwnershipStep::ImportChanges`]).
 //! 3. The exporter **freezes** the slice ([`OwnershipStep::Freeze`]), after which no entry in its
@@ -16,22 +16,23 @@
 //! 4. The importer applies all changes up to the freeze and **opens** the slice
 //!    ([`OwnershipStep::Open`]), with a clock that continues above that ceiling.
 //!
-//! **Two cohorts never own the same row.** The importer opens only the epoch that it has recorded,
-//! and only after it knows that the exporter has durably frozen that same epoch. The exporter
-//! undoes a freeze only for a later epoch ([`OwnershipStep::StartExport`]) or for a cancellation
-//! ([`OwnershipStep::CancelExport`]). Before the importer asks for either, it durably records the
-//! later epoch or the cancellation ([`OwnershipStep::CancelImport`]). From then on it cannot open
-//! the earlier epoch. A late message belongs to an epoch that is over, and changes nothing.
+//! **Two cohorts never own the same row.** The importer opens a slice only in the epoch that it has
+//! recorded, and only once it knows that the exporter has durably frozen the slice in that same
+//! epoch. The exporter undoes a freeze only for a later epoch ([`OwnershipStep::StartExport`]) or
+//! for a cancellation ([`OwnershipStep::CancelExport`]). Before the importer asks for either, it
+//! durably records the later epoch or the cancellation ([`OwnershipStep::CancelImport`]). From then
+//! on it cannot open the slice in the earlier epoch. A delayed message from an earlier epoch has no
+//! effect.
 //!
 //! A cohort never both imports and exports, because only cohorts that are about to be removed
 //! export rows.
 //!
-//! **Multi-cohort transactions** do not move while they are undecided. A freeze waits until those
-//! that concern the slice have ended. Opening waits until all transactions that the importer has
-//! prepared have ended. Neither cohort starts new ones meanwhile. So all intents of a transaction
-//! belong to one division of the rows into cohorts. Some of the importer's transactions may need a
-//! response from the owner of the frozen slice before they can end. An importer that cannot open
-//! soon therefore continues under a later epoch, which undoes the freeze.
+//! **Multi-cohort transactions** do not move while they are undecided. A freeze waits for those
+//! that involve the slice, and opening a slice waits for all those that the importer has prepared.
+//! Neither cohort starts new ones in the meantime, so all of a transaction's intents are based on
+//! the same row-to-cohort assignment. Some of the importer's transactions may need a response from
+//! the owner of the frozen slice before they can finish. If the importer cannot open the slice
+//! promptly, it therefore moves to a later epoch, which undoes the freeze.
 //!
 //! All logic in this module is pure and gives the same result on every replica.
 
@@ -82,7 +83,7 @@ fn is_covered(slice: Slice, by: &[Slice]) -> bool {
     if by.iter().any(|it| it.covers(slice)) {
         return true;
     }
-    // Subdivide `slice` to the granularity of the finest slice in `by` that it contains.
+    // Subdivide `slice` to match the smallest element of `by` that lies within it.
     let finest = by.iter().filter(|it| slice.covers(**it)).map(|it| it.nslices()).max();
     let Some(nslices) = finest else { return false };
     (slice.slice()..nslices)

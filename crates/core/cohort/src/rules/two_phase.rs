@@ -11,9 +11,9 @@
 //!
 //! The anchor's record is authoritative. It moves from one attempt to the next, or to an outcome,
 //! only in these cases:
-//! * The attempt's *owner* requests it. The owner is the one coordinator whose number is in the
+//! * The attempt's *owner* requests the change. The owner is the coordinator whose ID is in the
 //!   staged record. Only the owner may respond to a client before the outcome is recorded, so it
-//!   knows whether it has done so.
+//!   always knows whether such a response has been sent.
 //! * Some component has learned that all participants prepared the attempt. The record is then
 //!   marked as committed.
 //! * Some component has learned that a participant has durably and permanently rejected the
@@ -35,14 +35,14 @@
 //! Geo-Distributed SQL Database", SIGMOD 2020). It differs in its use of owners, attempts without
 //! client timestamps, and participant records.
 //!
-//! **A coordinator plans for one division of the rows into cohorts**, and a resharding creates
-//! another division. Two coordinators of one transaction may know different divisions and use the
-//! same attempt numbers. So each attempt carries the number of its division, and rows prepared
-//! under one division do not count under another. The staged record specifies under which division
-//! to ask the participants.
+//! **Each coordinator's plan assumes a particular row-to-cohort assignment**, called a *division*.
+//! Resharding creates a new division. Two coordinators of the same transaction may use different
+//! divisions but the same attempt numbers. Each attempt therefore carries its division number, and
+//! rows prepared under one division do not count as prepared under another. The staged record
+//! specifies which division to use when querying the participants.
 //!
-//! The rules are pure: [`rule`] takes the known state and returns a decision. The
-//! [sequencer](crate::leader::sequencer) carries it out.
+//! The rules are pure: [`rule`] takes the known state and returns a decision, which the
+//! [sequencer](crate::leader::sequencer) carries out.
 
 use crate::rules::entry::Outcome;
 use serde::{Deserialize, Serialize};
@@ -149,8 +149,8 @@ pub struct TxQuery {
     pub question: TxRequest,
     /// The outcome for a [`TxRequest::Decide`] to record; never an outcome with writes.
     pub outcome: Outcome,
-    /// The hash that routes the request to this cohort: the hash of a row that it prepared or, for
-    /// the anchor, of the transaction ID.
+    /// The hash that routes the request to this cohort: the hash of a row that the cohort prepared
+    /// or, for the anchor, the hash of the transaction ID.
     pub about: u32,
 }
 
@@ -179,7 +179,7 @@ pub enum TxState {
     Decided(Outcome),
     /// The attempts up to this number are abandoned.
     GivenUp(u32),
-    /// The cohort has prepared and staged the attempt, to the extent requested.
+    /// The cohort has prepared the attempt, staged it, or both, as requested.
     Prepared {
         /// The assigned timestamp; zero if no rows were to be prepared.
         time: TxClock,
@@ -214,7 +214,8 @@ pub enum TxState {
 pub enum TxDecision {
     /// Respond without changing any state.
     Answer(TxState),
-    /// Respond that an attempt is staged here, with its participants. Nothing changes.
+    /// Respond that this cohort has staged an attempt, and list the attempt's participants. Nothing
+    /// changes.
     AnswerStaged,
     /// Drop the record of an earlier attempt and take part in this one: stage it, and prepare its
     /// rows if possible. Any part of the attempt that is already prepared or staged is kept.

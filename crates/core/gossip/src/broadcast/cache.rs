@@ -277,8 +277,8 @@ impl Cache {
         Time(self.oldest.0 + u64::from(kept.came.wrapping_sub(self.oldest.0 as u32)))
     }
 
-    /// The index of the broadcast to evict: the oldest from the source that uses most of the
-    /// budget. The newest broadcast is exempt, because it has just been added.
+    /// The index of the broadcast to evict: the oldest from the source that uses the largest share
+    /// of the budget. The newest broadcast is exempt, because it has just been added.
     fn least_missed(&self, bytes_max: usize, count_max: usize) -> usize {
         let (first, last) = (self.gone as usize, (self.gone + self.len) as usize - 1);
         let from = |at: usize| self.get(at).map(|kept| (usize::from(kept.from), kept.bytes.len()));

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-/// How a peer that is not in the origin's tree forwards a broadcast. This applies to the origin's
-/// first broadcast, and to the first after the tree was evicted.
+/// How a peer forwards a broadcast when it is not in the origin's tree. This applies to the
+/// origin's first broadcast, and to the first one after the tree is evicted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Start {
     /// Push to every neighbour, and let any neighbour that receives a duplicate prune the link.
@@ -13,10 +13,10 @@ pub enum Start {
     /// Push along a single tree that is shared and repaired by all unknown origins. The original
     /// Plumtree uses one shared tree for all broadcasts.
     Shared,
-    /// Push to every neighbour for the first `eager_hops` links, where duplicates are rare. Beyond
-    /// that, short announcements run ahead over every link, and each peer grafts itself to the
-    /// first neighbour that announces the broadcast. As a result, the tree of fastest paths exists
-    /// before the payload, which follows one round trip behind.
+    /// Push to every neighbour for the first `eager_hops` hops, where duplicates are rare. Beyond
+    /// that, short announcements travel ahead of the payload over every link, and each peer grafts
+    /// itself to the first neighbour that announces the broadcast. The tree of fastest paths is
+    /// therefore in place when the payload arrives, one round trip later.
     Scout {
         /// The number of initial hops over which the payload is pushed, 0 to 4. With five links per
         /// peer, four hops reach about 400 peers.
@@ -46,8 +46,8 @@ pub struct BroadcastConfig {
     /// to k and peers have d links, use at least (d - 1)ᵏ.
     pub trees_max: usize,
     /// The maximum number of origin incarnations whose past broadcasts are remembered, 256 to 65
-    /// 536; 44 bytes each. With more origins than this within [`BroadcastConfig::keep_for`], a late
-    /// copy may be delivered again.
+    /// 536, at 44 bytes each. If more origins than this are active within
+    /// [`BroadcastConfig::keep_for`], a late duplicate may cause a broadcast to be delivered twice.
     pub origins_max: usize,
     /// How long an announcement waits to be batched with others, 0 to 100 ms.
     pub announce_after: Duration,
@@ -61,12 +61,12 @@ pub struct BroadcastConfig {
     pub graft_again: Duration,
     /// How long to keep asking for a message, 5 s to 5 min.
     pub give_up_after: Duration,
-    /// How much sooner than the parent another link must deliver to count as faster, 1 to 100 ms.
+    /// The margin by which another link must beat the parent to count as faster, 1 to 100 ms.
     pub quicker_by: Duration,
     /// How many consecutive times a link must be faster before it becomes the parent, 1 to 10.
     pub quicker_times: u8,
-    /// How much sooner than the parent another link must deliver to replace it immediately, 10 to
-    /// 500 ms. It should exceed the link jitter.
+    /// The margin by which another link must beat the parent to take over immediately, 10 to 500
+    /// ms. The margin should exceed the link jitter.
     pub much_quicker_by: Duration,
     /// The maximum total size of the payloads retained for grafts, in bytes. It should hold at
     /// least a few maximum-size payloads (256 KiB or more).

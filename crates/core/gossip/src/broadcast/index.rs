@@ -14,8 +14,8 @@ pub struct Index {
 }
 
 impl Index {
-    /// Returns the candidate rows for this key among the first `len`, in ascending order. There are
-    /// no false negatives.
+    /// Searches the first `len` rows and returns those that may match this key, in ascending order.
+    /// There are no false negatives.
     #[inline]
     pub fn places(&self, key: u32, len: usize) -> impl Iterator<Item = usize> {
         let byte = key as u8;

@@ -151,8 +151,8 @@ impl Gossip {
         Mark::of(self.id, self.channel, &self.payload()) == self.id.mark
     }
 
-    /// Returns a copy with a different path, given as the four-byte hashes of up to [`PATH_MAX`]
-    /// most recent peers.
+    /// Returns a copy with a different path, given as the four-byte hashes of the most recent peers
+    /// (at most [`PATH_MAX`]).
     pub fn by_path(&self, path: &[u8]) -> Self {
         let body = Body::new(self.id, [path, &self.payload()]);
         Self { path: (path.len() / 4) as u8, body, ..*self }
@@ -197,11 +197,11 @@ pub enum BroadcastMessage {
     Graft(Vec<Short>),
     /// `0x25 (| tag: u32 | seq | mark |)+`: requests these broadcasts only.
     Pull(Vec<Short>),
-    /// `0x26 | tag: u32 | seq | mark |`: the sender had this broadcast already and wants no more
-    /// broadcasts from its origin over this link.
+    /// `0x26 | tag: u32 | seq | mark |`: the sender already had this broadcast and wants no more
+    /// broadcasts from the same origin over this link.
     Prune(Short),
-    /// `0x27 | tag: u32 |`: requests future broadcasts from this origin on this link, because it is
-    /// faster than the previous parent.
+    /// `0x27 | tag: u32 |`: requests future broadcasts from this origin over this link, which is
+    /// faster than the previous parent link.
     Adopt(u32),
     /// `0x28 | tag: u32 |`: stops broadcasts from this origin on this link, because the sender has
     /// found a faster link.

@@ -458,7 +458,7 @@ impl Broadcast {
         Ok(())
     }
 
-    /// Cancels a waiting announcement to a neighbour that has the broadcast.
+    /// Cancels a queued announcement to a neighbour that already has the broadcast.
     fn needs_no_announcement(&mut self, link: Link, short: Short) {
         if let Some(waiting) = self.announcements.iter_mut().find(|it| it.short == short) {
             waiting.links.remove(link);

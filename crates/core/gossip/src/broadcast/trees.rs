@@ -24,8 +24,9 @@ pub struct Tree {
 }
 
 impl Tree {
-    /// Records that `link` would have delivered broadcast `seq` clearly sooner than the parent.
-    /// Returns whether it was faster `needed` times in a row and should become the parent.
+    /// Records that `link` would have delivered broadcast `seq` significantly sooner than the
+    /// parent. Returns whether the link should become the parent, which requires it to be faster
+    /// `needed` times in a row.
     pub fn outdone(&mut self, link: Link, seq: u32, needed: u8) -> bool {
         let since = (seq as u8).wrapping_sub(self.won);
         if self.rival == Some(link) && since == 0 {

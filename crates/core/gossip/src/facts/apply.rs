@@ -70,7 +70,7 @@ impl Facts {
             self.pace.again(link, cx.now, &self.config);
         }
         // Send items back only during an exchange. A neighbour that delivers a broadcast is just a
-        // relay, and the next exchange will find any items that it lacks.
+        // relay, and the next exchange will find any items that the neighbour lacks.
         if origin.is_none() && !back.items.is_empty() {
             let mut room = self.config.chunk_bytes;
             back.items.retain(|item| {

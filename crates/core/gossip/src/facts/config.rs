@@ -13,8 +13,8 @@ pub struct FactsConfig {
     /// The maximum number of keys per peer. Must be the same on all peers. Sensible values: 16 to
     /// 256.
     pub keys_max: usize,
-    /// The maximum number of peers whose facts are stored; more are rejected. Sensible value: twice
-    /// the largest number of peers ever expected.
+    /// The maximum number of peers whose facts are stored; facts from additional peers are
+    /// rejected. Sensible value: twice the maximum expected number of peers.
     pub hosts_max: usize,
     /// The maximum total size of all peers' facts, in bytes. Sensible value: `hosts_max` times the
     /// typical record size.
@@ -57,8 +57,8 @@ pub struct FactsConfig {
     pub probe_every: Duration,
     /// How long to wait for the response to a probe. Sensible values: 1 to 30 s.
     pub probe_timeout: Duration,
-    /// How long a peer that was reported as gone has to refute the report. Sensible values: 10 s to
-    /// 10 min.
+    /// The time allowed for a peer to refute a report that it is gone. Sensible values: 10 s to 10
+    /// min.
     pub grace: Duration,
     /// How long a departed peer's tombstone is kept. A peer that has been isolated for longer
     /// discards its facts about other peers, to avoid resurrecting departed peers. Sensible values:
@@ -117,7 +117,7 @@ impl Default for FactsConfig {
 pub struct FactsCounters {
     /// Exchanges that this peer started.
     pub opened: u64,
-    /// Exchanges that found no difference, started by either side.
+    /// Exchanges that found no differences, regardless of which side started them.
     pub same: u64,
     /// Messages sent.
     pub messages_out: u64,

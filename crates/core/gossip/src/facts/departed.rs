@@ -66,7 +66,7 @@ pub enum Due {
 #[derive(Debug, Default)]
 pub struct Departed {
     doubts: BTreeMap<u64, Doubt>,
-    /// A lower bound on the earliest end of a grace period.
+    /// No grace period ends before this time.
     first_end: Option<Time>,
     tombstones: BTreeMap<u64, Tombstone>,
     /// The tombstones in chronological order. A renewed tombstone also keeps its older entry.
@@ -157,7 +157,7 @@ impl Departed {
         self.tombstones.get(&place).map(|tombstone| tombstone.version)
     }
 
-    /// The item that informs others that the peer is gone.
+    /// Returns the item that tells other peers that this one is gone.
     pub fn gone(&self, place: u64) -> Option<Item> {
         self.tombstones.get(&place).map(|it| Item::Gone { host: it.host, version: it.version })
     }

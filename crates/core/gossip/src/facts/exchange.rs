@@ -93,8 +93,8 @@ impl<'a, E: Element> FactsResponse<'a, E> {
         }
     }
 
-    /// Responds to a range's sixteen subrange sums, which are shortened using the accompanying
-    /// salt.
+    /// Responds to the sums of a range's sixteen subranges. The sender shortened each sum to a
+    /// digest using `salt`.
     pub fn compare(&mut self, range: &Range, salt: u16) {
         let ours = self.forest.subranges(range.prefix).map(|sum| (sum != 0).then(|| short(sum, salt)));
         for (at, (ours, theirs)) in ours.into_iter().zip(range.subranges).enumerate() {

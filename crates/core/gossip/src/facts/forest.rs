@@ -1,12 +1,12 @@
-//! The index for range-based set reconciliation: elements ordered by a hash of their names, with
-//! the sum of their fingerprints over any range.
+//! The index for range-based set reconciliation. It orders elements by a hash of their names, and
+//! provides the sum of their fingerprints over any range.
 //!
-//! Two peers find their differences by comparing the sums of sixteen subranges, then of sixteen
-//! within each that differs. Ranges are as in Meyer, "Range-Based Set Reconciliation" (2023). Sums
-//! that are updated in one step are as in Bellare and Micciancio, "Incremental Cryptographic
-//! Hashing" (1997), but without its resistance to attackers. The total and, with more than
-//! [`BUCKETS_FROM`] elements, the sums of 256 ranges are maintained incrementally. Sums of narrower
-//! ranges are computed on demand, over at most about a 256th of the elements.
+//! Two peers find their differences by comparing the sums of sixteen subranges, then recursing into
+//! each subrange that differs. The ranges follow Meyer, "Range-Based Set Reconciliation" (2023).
+//! The incremental sums follow Bellare and Micciancio, "Incremental Cryptographic Hashing" (1997),
+//! but are not resistant to attacks. The total is always maintained incrementally. Above
+//! [`BUCKETS_FROM`] elements, so are the sums of 256 ranges. Sums of narrower ranges are computed
+//! on demand, which visits at most about 1/256 of the elements.
 
 use super::item::Item;
 use super::version::Version;
@@ -97,7 +97,8 @@ pub trait Element {
 #[derive(Debug)]
 pub struct Forest<V> {
     elements: BTreeMap<u64, V>,
-    /// Sums by the first byte of the hash position; empty while there are few elements.
+    /// One sum for each value of the hash position's first byte; empty while there are few
+    /// elements.
     buckets: Vec<u64>,
     sum: u64,
 }

@@ -80,7 +80,7 @@ pub fn decode_items(payload: &Bytes) -> Result<Vec<Item>, DecodeError> {
     read_all(&mut Reader::over(payload.clone()), Item::read)
 }
 
-/// Reads elements to the end of the input. Each takes at least two bytes, so the allocation is
+/// Reads elements until the end of the input. Each takes at least two bytes, so the allocation is
 /// bounded by the message size.
 pub(super) fn read_all<T>(
     reader: &mut Reader,

@@ -90,7 +90,7 @@ pub enum FactsMessage {
     Ranges {
         /// The set being compared.
         set: Set,
-        /// The salt with which the sums are shortened.
+        /// The salt used to shorten the sums to digests.
         salt: u16,
         /// The ranges.
         ranges: Vec<Range>,
@@ -99,7 +99,7 @@ pub enum FactsMessage {
     Listing {
         /// The set being compared.
         set: Set,
-        /// The salt with which the fingerprints are shortened.
+        /// The salt used to shorten the fingerprints to digests.
         salt: u16,
         /// The ranges.
         lists: Vec<List>,

@@ -70,7 +70,7 @@ impl Facts {
             new = new.restated(cx.me.addr, version);
         }
         let live = new.facts().count();
-        // When there is no room, retractions are discarded, the oldest first.
+        // When the record is full, discard retractions, oldest first.
         while new.entries().count() > self.config.keys_max || new.body().len() > self.config.record_bytes_max
         {
             let oldest = new.entries().filter(|it| it.value.is_none()).map(|it| it.counter).min();

@@ -163,7 +163,7 @@ impl Pace {
         }
     }
 
-    /// Takes a link on which to start an exchange now.
+    /// Returns a link on which an exchange is due, and removes that exchange from the schedule.
     pub fn take_due(&mut self, now: Time) -> Option<Link> {
         let at = self.places.iter().position(|place| place.due.is_some_and(|due| due <= now))?;
         self.places[at].due = None;

@@ -124,10 +124,10 @@ pub fn check(body: &Bytes, counter: u64) -> Result<(), DecodeError> {
 
 /// One peer's facts at one version.
 ///
-/// A record at a certain version is identical at all peers, because changes are applied without
-/// gaps or not at all. As a result, the version alone determines what a peer lacks (as in van
-/// Renesse et al., "Efficient Reconciliation and Flow Control for Anti-Entropy Protocols", 2008),
-/// and all peers can discard a retraction at the same version.
+/// A given version of a record is identical on all peers, because changes are applied without gaps
+/// or not at all. As a result, the version alone determines what a peer lacks (as in van Renesse et
+/// al., "Efficient Reconciliation and Flow Control for Anti-Entropy Protocols", 2008), and all
+/// peers can discard a retraction at the same version.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Record {
     /// The owner of the record.

@@ -80,7 +80,7 @@ impl Settings {
         setting.value.as_deref().map(|value| (setting.version, value))
     }
 
-    /// All settings that have a value, ordered by a hash of the name, which is the same at all
+    /// All settings that have a value, ordered by a hash of the name. The order is the same on all
     /// peers.
     pub fn iter(&self) -> impl Iterator<Item = (&str, u64, &[u8])> {
         self.forest

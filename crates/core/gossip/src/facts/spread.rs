@@ -16,7 +16,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 pub struct Spread {
     /// The most recently broadcast version of this peer's facts.
     sent: Version,
-    /// When to broadcast this peer's facts or the report of a departed peer.
+    /// When to broadcast this peer's facts, or a report that another peer has left.
     own: Option<Time>,
     /// The hash positions of settings to broadcast.
     settings: BTreeSet<u64>,

@@ -88,7 +88,7 @@ impl Net {
         }
     }
 
-    /// A ring with as many additional chords as peers.
+    /// A ring of `count` peers, plus the same number of extra links across the ring.
     fn ring(count: usize, seed: u64) -> Self {
         let mut net = Self::of(count, seed);
         for at in 0..count {

@@ -1,4 +1,4 @@
-//! The accusations against one host, and its state.
+//! One host's health state and the accusations against it.
 
 use super::State;
 use super::config::HealthConfig;
@@ -29,7 +29,8 @@ pub(super) struct Case {
     pub(super) avoided: u8,
     /// How many refutations the host has sent since its failure history was last reset.
     pub(super) refuted: u8,
-    /// When this peer last broadcast its accusation, unless that was withdrawn.
+    /// When this peer last broadcast an accusation against the host. Cleared when the accusation is
+    /// withdrawn.
     pub(super) reported: Option<Time>,
 }
 

@@ -26,8 +26,8 @@ pub struct HealthConfig {
     /// How long a peer must be healthy before its past failures and refutations are forgotten; 2
     /// min to 1 h.
     pub forgive_after: Duration,
-    /// How many refutations a peer can send before the rest are ignored, until its failure history
-    /// is reset; 1 to 10.
+    /// How many refutations are accepted from a peer; 1 to 10. Later ones are ignored until the
+    /// peer's failure history is reset.
     pub refutations_max: u8,
     /// The minimum time between a peer's own refutations; 1 s to 1 min.
     pub refute_every: Duration,

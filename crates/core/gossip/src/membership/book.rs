@@ -22,8 +22,8 @@ const ODD: u32 = 0xF000;
 /// The number of possible network indexes, which exceeds the number of contacts in a book.
 const NETWORKS_MAX: usize = 0x1000;
 
-/// The prefix and port of contacts that use IPv6 or a different port from this peer's. An entry
-/// adds the last two bytes of the address.
+/// The address prefix and port shared by a group of contacts that use IPv6, or a port other than
+/// this peer's. Each contact's entry supplies the last two bytes of its address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Network {
     ip: [u8; 14],
@@ -58,8 +58,8 @@ impl Book {
         self.room(limits) == 0
     }
 
-    /// The number of contacts that still fit. The limit is `limits.contacts`, or fewer when entries
-    /// take more than three bytes each because they are from many networks.
+    /// The number of contacts that still fit. The capacity is `limits.contacts`, but is reduced
+    /// when the contacts span so many networks that each entry takes more than three bytes.
     fn room(&self, limits: Limits) -> usize {
         let most = limits.contacts.max(1);
         (most * 24 / self.entries.bits_each()).min(most).saturating_sub(self.entries.len())
@@ -142,7 +142,7 @@ impl Book {
         }
     }
 
-    /// Removes the contact from the passive view; neighbours are not part of it.
+    /// Removes the contact from the passive view, which must not contain neighbours.
     pub(crate) fn not_passive(&mut self, addr: Addr) {
         if let Some(at) = self.find(addr).filter(|at| *at < usize::from(self.passive)) {
             self.passive -= 1;

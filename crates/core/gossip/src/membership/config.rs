@@ -9,8 +9,8 @@ use std::time::Duration;
 /// Membership protocol configuration.
 #[derive(Clone, Debug, PartialEq)]
 pub struct MembershipConfig {
-    /// The target number of links; a peer may hold one more for a while. 3 to 12. With fewer links
-    /// the overlay can become disconnected, and each additional link costs a heartbeat.
+    /// The target number of links, 3 to 12. A peer may temporarily hold one extra link. With too
+    /// few links the overlay can become disconnected, but each link adds heartbeat traffic.
     pub active: usize,
     /// The size of the passive view, 10 to 100. It should be well below `contacts`.
     pub passive: usize,
@@ -24,9 +24,8 @@ pub struct MembershipConfig {
     pub contacts: usize,
     /// The number of hops that a join request travels before splitting into separate walks, 0 to 6.
     pub spread_hops: u8,
-    /// The length in hops of each random walk that looks for links (ARWL in the paper), 4 to 16. A
-    /// walk ends at a random peer if its length is the logarithm of the peer count to base
-    /// `active` - 1.
+    /// The length in hops of each random walk that looks for links (ARWL in the paper), 4 to 16. To
+    /// end at a random peer, a walk needs `log(peers) / log(active - 1)` hops.
     pub walk_hops: u8,
     /// The number of contacts sent with a new link, 0 to 32. When many peers join at once, a higher
     /// value makes early joiners more widely known.
@@ -46,7 +45,7 @@ pub struct MembershipConfig {
     /// How long to wait for walks to produce links, and for a contact to respond to a join, 0.5 to
     /// 5 s. It should exceed the time needed for `walk_hops` + `spread_hops` hops.
     pub walk_wait: Duration,
-    /// The maximum backoff before retrying all contacts after none has responded, 5 to 120 s. The
+    /// The maximum backoff before all contacts are retried when none has responded, 5 to 120 s. The
     /// initial backoff is 1/64 of this value.
     pub retry_wait: Duration,
     /// The interval between attempts to reach doubtful contacts, 2 to 60 s.

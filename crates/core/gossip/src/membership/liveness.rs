@@ -8,9 +8,9 @@ use crate::links::Link;
 use crate::time::Time;
 use std::time::Duration;
 
-/// A heartbeat may be sent early by up to the heartbeat interval divided by this value, so that one
-/// wake-up serves several links. With a value of 2, the heartbeats on all links are aligned after
-/// two wake-ups, regardless of their initial timing.
+/// A heartbeat may be sent up to 1/`EARLIER` of an interval early, so that one wake-up serves
+/// several links. With a value of 2, the heartbeats on all links are aligned after two wake-ups,
+/// regardless of their initial timing.
 const EARLIER: u32 = 2;
 
 impl Membership {

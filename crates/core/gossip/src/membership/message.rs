@@ -26,7 +26,7 @@ pub enum MembershipMessage {
     Beat,
     /// `0x01 |`: a probe; the sender has received nothing for a while and expects a heartbeat.
     Probe,
-    /// `0x10 |`: the sender has no links and asks for them.
+    /// `0x10 |`: the sender has no links and asks to join the overlay.
     Join,
     /// `0x11 | hops: u8 | peer |`: a join request on its way to the peer where it splits into
     /// walks.
@@ -65,8 +65,8 @@ pub enum MembershipMessage {
         /// The peer that expects a link from the receiver.
         instead: Option<Peer>,
     },
-    /// `0x1B | hops: u8 | count: u8 | address |`: a random walk to a peer to exchange contacts
-    /// with.
+    /// `0x1B | hops: u8 | count: u8 | address |`: a random walk that finds a partner for an
+    /// exchange of contacts.
     Shuffle {
         /// The number of hops remaining.
         hops: u8,

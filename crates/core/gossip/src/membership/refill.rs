@@ -2,8 +2,9 @@
 //! operation and dialling progressively more contacts after failures.
 //!
 //! Each round keeps a fixed number of dials in flight. A refused dial is replaced immediately.
-//! Unanswered dials are abandoned at the end of the round, and the next round makes twice as many.
-//! Once all contacts have been tried, they become eligible again after an increasing backoff.
+//! Dials that get no response are abandoned at the end of the round, and the next round dials twice
+//! as many contacts. Once all contacts have been tried, they become eligible again after an
+//! increasing backoff.
 
 use super::{Membership, MembershipMessage, Phase, Step, WalkGoal};
 use crate::addr::Addr;

@@ -7,7 +7,8 @@ use crate::links::{Link, LinkSet};
 use crate::time::Time;
 use rand::RngExt;
 
-/// Each retry of a doubtful contact removes it with probability 1/`TRIES`, unless it responds.
+/// Each time a doubtful contact is retried and does not respond, it is removed with probability
+/// 1/`TRIES`.
 const TRIES: u32 = 8;
 
 /// The maximum number of outstanding responses to offers. Some responses never arrive.
@@ -64,8 +65,8 @@ impl Membership {
 
     /// Schedules several moves within the overlay. Called when a newcomer links to a peer that is
     /// itself still joining, which indicates that many peers have just started and are linking to
-    /// their nearest peers. The resulting graph is not random. Moving once more distant peers are
-    /// known corrects this.
+    /// their nearest peers. The resulting graph is not random. Peers correct this by moving later,
+    /// when they have learnt of distant peers.
     pub(super) fn begin_to_move(&mut self) {
         self.shuffle.moves = self.config.moves;
     }

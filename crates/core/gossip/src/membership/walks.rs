@@ -217,12 +217,13 @@ impl Membership {
         }
     }
 
-    /// Completes the link search for a non-neighbour that was referred by a neighbour.
+    /// Completes the search for links made by `joiner`, a non-neighbour that a neighbour referred
+    /// to this peer.
     fn settle_named(&mut self, want: WalkGoal, joiner: Peer, step: &mut Step<'_>) {
         self.take_word_of(joiner, step, |this, step| this.settle(want, joiner, step))
     }
 
-    /// Completes the link search for a non-neighbour by giving it the requested links.
+    /// Completes a non-neighbour's search by giving it the requested links.
     fn settle(&mut self, want: WalkGoal, joiner: Peer, step: &mut Step<'_>) {
         let (links, active) = (self.links.len(), self.config.active);
         match want {

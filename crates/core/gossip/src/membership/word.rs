@@ -64,8 +64,8 @@ fn clock(now: Time) -> u32 {
 }
 
 impl Word {
-    /// Charges a new contact to the neighbour at `link`, or to all other peers; `false` if the
-    /// quota is used up.
+    /// Charges a new contact to the quota of the neighbour at `link`, or to the quota shared by
+    /// non-neighbours if `link` is `None`. Returns `false` if the quota is used up.
     fn takes_name(&mut self, link: Option<Link>, now: Time) -> bool {
         let every = NAME_EVERY.as_millis() as u32;
         let forgiven = clock(now).wrapping_sub(self.names_at) / every;
@@ -146,8 +146,8 @@ impl Membership {
         half(me) || self.links.iter().any(|(_, neighbour)| half(neighbour.peer))
     }
 
-    /// Adds a contact named by the neighbour at `link`, or by another peer (`None`), within the
-    /// sender's quota.
+    /// Adds a contact named by the neighbour at `link`, or by a non-neighbour (`None`), if the
+    /// sender's quota allows it.
     pub(super) fn hear_from(&mut self, link: Option<Link>, addr: Addr, step: &mut Step<'_>) {
         if addr == step.me.addr || self.book.has(addr) {
             return;

@@ -72,8 +72,8 @@ pub enum Aggregate {
         /// The number of labels to return; 1 to [`TOP_MAX`].
         k: u16,
         /// The number of labels that a partial result keeps, from `k` to [`KEPT_MAX`]. Each total
-        /// is too low by at most the grand total divided by `kept + 1`. Eight times `k` is a good
-        /// choice.
+        /// may be underestimated by up to the grand total divided by `kept + 1`. Eight times `k` is
+        /// a good choice.
         kept: u16,
     },
 }

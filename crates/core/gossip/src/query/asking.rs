@@ -63,8 +63,8 @@ impl Asking {
         Ok(())
     }
 
-    /// How long to wait for more direct responses, after all children have responded or a direct
-    /// response arrived; `None` if all known peers are covered.
+    /// How long to wait for more direct responses once all children have responded or a direct
+    /// response has arrived; `None` if all known peers are covered.
     pub(super) fn wait(
         &self,
         tree: &Partial,

@@ -12,8 +12,8 @@ pub struct QueryConfig {
     /// half may come from one neighbour. The peer declines additional queries immediately and is
     /// reported as missing from their results.
     pub running_max: usize,
-    /// How many queries a peer can have open at a time, and how many queries from one initiator the
-    /// other peers serve; 1 to 100.
+    /// The maximum number of concurrent queries per initiator; 1 to 100. Both the initiator and the
+    /// peers that serve its queries enforce this limit.
     pub asking_max: usize,
     /// The minimum query timeout; 50 ms to 1 s.
     pub within_min: Duration,
@@ -24,10 +24,10 @@ pub struct QueryConfig {
     /// [`Asked::share`](super::Asked::share). Should be slightly greater than the tree depth (8 to
     /// 9 hops for 10,000 peers with five links each).
     pub depth: u8,
-    /// How long the initiator waits for known peers that are missing from the result although no
-    /// peer in the tree was reported as unresponsive. These peers may have received the query late,
-    /// or may have failed undetected. Should match the time that a broadcast repair takes; 200 ms
-    /// to 5 s.
+    /// How long the initiator waits if known peers are missing from the result but the tree has not
+    /// reported any peer as unresponsive; 200 ms to 5 s. The missing peers may have received the
+    /// query late, or may have failed without being detected. Should match the time that a
+    /// broadcast repair takes.
     pub late: Duration,
     /// How long the initiator waits after the last direct response if peers were lost; 1 s to 10 s.
     /// Should be slightly longer than the time to detect a peer that died without closing its

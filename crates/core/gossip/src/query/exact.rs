@@ -18,8 +18,8 @@ const ONE: usize = 1074;
 /// "Computer Arithmetic and Validity", 2008, chapter 8). Integer addition is associative and
 /// commutative, so a sum does not depend on the shape of the tree.
 ///
-/// It takes 272 bytes in memory. On the wire, low limbs of zero and high limbs that only repeat the
-/// sign are omitted.
+/// It takes 272 bytes in memory. The wire format omits low limbs that are zero and high limbs that
+/// only repeat the sign.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub struct ExactSum {
     /// Two's complement, lowest limb first; `None` for zero.
@@ -130,8 +130,8 @@ impl ExactSum {
         if negative { -magnitude } else { magnitude }
     }
 
-    /// `| zero limbs omitted below: u8 | limbs that follow: u8 | limbs: u64 le each |`; the limbs
-    /// above repeat the sign of the last one.
+    /// `| zero limbs omitted below: u8 | limbs that follow: u8 | limbs: u64 le each |`; the omitted
+    /// high limbs are the sign extension of the last encoded limb.
     pub(crate) fn encode(&self, writer: &mut Writer) {
         let Some(limbs) = &self.limbs else {
             writer.u8(0);

@@ -63,11 +63,12 @@ impl fmt::Display for Compare {
     }
 }
 
-/// A condition on the node attributes that a peer publishes about itself. A comparison with a node
-/// attribute that is missing or of another type is false, and its negation by `not` is true.
+/// A condition on the node attributes that a peer publishes about itself. If a node attribute is
+/// missing or has the wrong type, any comparison with it is false, so negating the comparison with
+/// `not` gives true.
 ///
-/// [`Filter::parse`] reads a filter from text, and `Display` prints text that parses to an
-/// equivalent one.
+/// [`Filter::parse`] reads a filter from text, and `Display` prints text that parses back to an
+/// equivalent filter.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub enum Filter {
     /// Matches every peer.

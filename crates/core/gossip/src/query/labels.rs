@@ -9,8 +9,8 @@ use crate::wire::{DecodeError, Reader, Writer};
 /// The true total of a kept label lies between its count and its count plus [`LabelTotals::short`].
 /// The total of any other label is at most `short`. `short` itself is at most the grand total
 /// divided by `kept_max + 1`. With no more than `kept_max` distinct labels, `short` is 0 and
-/// everything is exact. These bounds hold for any order and grouping of merges, although the counts
-/// may depend on it if `short` is not 0.
+/// everything is exact. These bounds hold however the merges are ordered and grouped, although the
+/// counts themselves may vary if `short` is not 0.
 ///
 /// Source: Agarwal et al., "Mergeable Summaries" (PODS 2012), section 3: the Misra-Gries summary
 /// and its merge.
@@ -49,9 +49,9 @@ impl LabelTotals {
         self.cut(kept_max);
     }
 
-    /// Reduces the summary to `kept_max` labels: subtracts the largest count that does not fit from
-    /// all counts. Each subtracted unit is taken from `kept_max + 1` labels at once, which keeps
-    /// `short` small.
+    /// Reduces the summary to `kept_max` labels: finds the largest count among the labels that do
+    /// not fit, and subtracts it from every count. Each subtracted unit is taken from `kept_max +
+    /// 1` labels at once, which keeps `short` small.
     fn cut(&mut self, kept_max: usize) {
         if self.counts.len() <= kept_max {
             return;

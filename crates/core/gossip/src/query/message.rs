@@ -60,10 +60,10 @@ pub struct Asked {
 }
 
 impl Asked {
-    /// The time budget for a peer `hops` hops from the initiator. The budget shrinks with each hop,
-    /// so that a parent has time to merge the result from its slowest child. Each step is `within /
-    /// depth`, which allows for one hop down, one hop up and a broadcast repair. Peers beyond
-    /// `depth` hops get the final step.
+    /// The time budget for a peer at a distance of `hops` from the initiator. The budget shrinks
+    /// with each hop, so that a parent has time to merge the result from its slowest child. Each
+    /// step is `within / depth`, which allows for one hop down, one hop up and a broadcast repair.
+    /// Peers beyond `depth` hops get a budget of one step.
     pub fn share(&self, hops: u8) -> Duration {
         let steps = self.depth.saturating_sub(hops).max(1);
         self.question.within * u32::from(steps) / u32::from(self.depth.max(1))

@@ -4,8 +4,8 @@ use crate::wire::{DecodeError, Reader, Writer};
 use skein_model::HostId;
 
 /// The maximum number of peers in one partial result: as many as fit into a message together with
-/// the aggregate. A peer whose subtree is larger forwards the results of further children to the
-/// initiator.
+/// the aggregate. If a peer's subtree is larger, the peer forwards the results that do not fit
+/// directly to the initiator.
 pub const PEERS_MAX: usize = 20_000;
 
 /// Distinct hosts, sorted by ID. Each takes 8 bytes in memory and 1 to 9 bytes on the wire.

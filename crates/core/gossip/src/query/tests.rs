@@ -229,8 +229,9 @@ fn an_unexpected_answer_from_a_neighbour_of_the_asker_is_kept_until_the_tree_has
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(300))]
 
-    /// Peers die and links break at any moment, in a stable tree or in a flood. All reachable
-    /// survivors are counted, no peer is counted twice, and the coverage is correct.
+    /// Peers die and links break at arbitrary times while the query spreads over a stable tree or
+    /// by flooding. All reachable survivors are counted, no peer is counted twice, and the coverage
+    /// is correct.
     #[test]
     fn whoever_dies_meanwhile_survivors_are_counted_once(
         seed: u64, n in 2_u64..60, degree in 2_u64..7, settled: bool,

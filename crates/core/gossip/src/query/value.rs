@@ -11,13 +11,14 @@ pub const LABEL_BYTES_MAX: usize = 64;
 /// The maximum number of labels in one value.
 pub const LABELS_MAX: usize = 256;
 
-/// The first byte of an integer value. No UTF-8 text starts with this byte or the next two, so a
-/// text value needs no prefix.
+/// The first byte of an encoded integer. No UTF-8 text starts with 0xF8, 0xF9 or 0xFA, so a text
+/// value needs no prefix.
 const INT: u8 = 0xF8;
 const FLOAT: u8 = 0xF9;
 const COUNTERS: u8 = 0xFA;
 
-/// A number in a node attribute or a query. Ordered by exact numeric value across both kinds.
+/// A number in a node attribute or a query. Integers and floats are ordered together by their exact
+/// numeric values.
 #[derive(Clone, Copy, Debug)]
 pub enum Number {
     /// An integer.
@@ -148,8 +149,9 @@ impl Value {
         Self::Number(Number::Int(value))
     }
 
-    /// Labelled counters in any order; counts of equal labels are added and saturate. `None` when
-    /// there are more than [`LABELS_MAX`] labels, or one is longer than [`LABEL_BYTES_MAX`].
+    /// Creates a value from labelled counters in any order. Counts with the same label are combined
+    /// by saturating addition. Returns `None` if there are more than [`LABELS_MAX`] labels, or a
+    /// label is longer than [`LABEL_BYTES_MAX`].
     pub fn counters(counts: impl IntoIterator<Item = (String, u64)>) -> Option<Self> {
         let mut sorted: Vec<(String, u64)> = counts.into_iter().collect();
         sorted.sort();

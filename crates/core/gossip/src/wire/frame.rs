@@ -6,8 +6,8 @@ use std::num::NonZeroU8;
 use std::ops::Range;
 use std::sync::Arc;
 
-/// The maximum number of bytes stored inline in a [`Frame`]. It fits nearly every message except
-/// payloads and long lists.
+/// The maximum number of bytes stored inline in a [`Frame`]. This is enough for nearly every
+/// message that carries no payload or long list.
 pub const HEAD_BYTES_MAX: usize = 31;
 
 /// A message as bytes in two sections, head and body. The head is stored in the frame itself; the

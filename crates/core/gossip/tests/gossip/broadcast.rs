@@ -318,8 +318,8 @@ fn a_neighbour_that_floods_takes_nothing_from_what_others_brought() {
     for origin in 100..1000 {
         world.inject(liar, 0, BroadcastMessage::Gossip(gossip(origin, 1)).encode()).unwrap();
     }
-    // A neighbour that missed the payload can still get it, and subsequent broadcasts from its
-    // origin.
+    // A neighbour that missed the payload can still receive both that payload and later broadcasts
+    // from the same origin.
     assert!(!world.nodes[0].broadcast.eager(peer(3).id).is_empty());
     world.keep_events = true;
     let graft = BroadcastMessage::Graft(vec![kept.id.short()]).encode();
@@ -452,9 +452,9 @@ fn act(count: usize) -> impl Strategy<Value = Act> {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 128, ..ProptestConfig::default() })]
 
-    /// With any failures and any order of messages, every broadcast whose origin survives is
-    /// delivered exactly once to all peers that are connected to it in the end. The simulation
-    /// asserts that there are no duplicates.
+    /// Regardless of failures and message order, every broadcast whose origin survives is delivered
+    /// exactly once to each peer that ends up connected to the origin. The simulation asserts that
+    /// there are no duplicates.
     #[test]
     fn every_broadcast_reaches_all_that_stay_connected(
         seed: u64,

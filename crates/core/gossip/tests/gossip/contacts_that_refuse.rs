@@ -1,6 +1,6 @@
-//! A peer whose contacts are mostly dead. A naive implementation of the papers can leave it
-//! isolated forever: refused dials end the search for neighbours, unanswered requests occupy slots
-//! in the active view, and an empty view stops the shuffles.
+//! Tests a peer whose contacts are mostly dead. A naive implementation of the published protocols
+//! can leave such a peer isolated forever: refused dials end the search for neighbours, unanswered
+//! requests occupy slots in the active view, and an empty view stops the shuffles.
 
 use rand::SeedableRng;
 use rand::rngs::Xoshiro256PlusPlus;

@@ -74,8 +74,8 @@ impl Victim {
         self.hears(LIAR, &MembershipMessage::Walk { want, hops: 0, joiner })
     }
 
-    /// Advances the clock. Real peers send a heartbeat twice a second, and accept both new and
-    /// re-established links.
+    /// Advances the clock. The simulated peers (those numbered below `NOBODY`) send a heartbeat
+    /// twice a second, and accept both new and re-established links.
     fn wait(&mut self, wait: Duration) {
         let (end, mut beat) = (self.now + wait, self.now);
         while self.now < end {
@@ -94,7 +94,8 @@ impl Victim {
         }
     }
 
-    /// Dialled honest peers become neighbours; dials to other addresses are refused.
+    /// Responds to the victim's dials: honest peers become neighbours, and dials to other addresses
+    /// are refused.
     fn answer(&mut self) {
         for _ in 0..64 {
             for (to, tag) in std::mem::take(&mut self.sent) {

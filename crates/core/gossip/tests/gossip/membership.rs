@@ -56,13 +56,15 @@ fn two_links_too_many_are_undone_by_an_introduction() {
     one.wait(Duration::from_secs(3), |_| true);
     one.hears(50, &MembershipMessage::Link { known: Vec::new() }).0.unwrap();
     assert_eq!(one.neighbours().len(), ACTIVE + 1, "one too many is borne");
-    // A peer requests a link from a node that has a surplus link, and takes over one end of it.
+    // A peer requests a link from a node that has one too many, and takes over one end of the
+    // surplus link.
     let (_, sent) = one.hears(51, &MembershipMessage::Neighbour { want: WalkGoal::One });
     assert_eq!(one.neighbours().len(), ACTIVE);
     assert!(sent.iter().any(|(_, it)| *it == MembershipMessage::Unlink { instead: Some(peer(51)) }));
     one.hears(52, &MembershipMessage::Link { known: Vec::new() }).0.unwrap();
     let before: BTreeSet<u32> = one.neighbours().into_iter().collect();
-    // A requested seventh link is accepted; then two older neighbours are introduced to each other.
+    // The peer accepts a request for a seventh link, then introduces two older neighbours to each
+    // other.
     one.hears(53, &MembershipMessage::Neighbour { want: WalkGoal::Two }).0.unwrap();
     let after: BTreeSet<u32> = one.neighbours().into_iter().collect();
     assert!(after.contains(&53) && after.len() <= ACTIVE + 1, "{before:?} became {after:?}");
@@ -90,8 +92,8 @@ fn a_silent_neighbour_is_asked_and_then_given_up() {
 #[test]
 fn a_neighbour_that_became_half_a_second_slower_is_not_given_up() {
     let mut one = One::settled();
-    // Peer 4 sends a heartbeat every second. From the second heartbeat onwards, they are delayed by
-    // half a second.
+    // Peer 4 sends a heartbeat every second. After the second heartbeat, each one arrives half a
+    // second late.
     for at in [0_u64, 1000, 2500, 3500, 4500, 5500] {
         let until = Time(1_000_000) + Duration::from_millis(at);
         let wait = until.since(one.now);
@@ -186,7 +188,8 @@ fn all_neighbours_dead_at_once_makes_many_dials_at_once() {
     assert!(sent.is_empty(), "{sent:?}");
 }
 
-/// The contacts dialled in the ten seconds after neighbours up to `last` failed and were replaced.
+/// Makes the neighbours numbered up to `last` fail, replaces them, and returns the contacts dialled
+/// in the next ten seconds.
 fn called_after_deaths(last: u32) -> BTreeSet<Addr> {
     let mut one = One::settled();
     one.hears(2, &MembershipMessage::Link { known: known(1000, ADDRS_MAX) }).0.unwrap();

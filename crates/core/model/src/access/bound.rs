@@ -147,7 +147,7 @@ pub(super) struct BoundUser {
 pub(super) struct BoundList {
     /// The text, verbatim.
     pub(super) text: String,
-    /// The tables referenced by the list, as resolved when it was accepted.
+    /// The tables referenced by the list, with the IDs that they had when the list was accepted.
     pub(super) tables: BTreeMap<String, TableId>,
     pub(super) users: BTreeMap<UserNumber, Arc<BoundUser>>,
     roles: BTreeMap<String, Arc<Grants>>,

@@ -75,7 +75,7 @@ pub enum AccessFault {
     /// A rate limit is specified for a role.
     #[error("Rate limits apply only to users, but a role has a limit")]
     LimitOfRole,
-    /// Two issuers have this name, or this URL.
+    /// Two issuers have the same name or the same URL.
     #[error("Duplicate issuer {0}")]
     DuplicateIssuer(String),
     /// An issuer has an unknown or duplicate field, or an empty or unquoted value.

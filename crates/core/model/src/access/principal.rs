@@ -127,8 +127,8 @@ impl Principal {
         Principal::almighty("open", version)
     }
 
-    /// The initial administrator. Until the cell has an access list, peers authenticate this user
-    /// against their tickets (join credentials).
+    /// The initial administrator. Until the cell has an access list, each peer authenticates this
+    /// user against the peer's ticket (join credential).
     pub fn first_admin(token: TokenId) -> Principal {
         Principal { credential: Credential::Token(token), ..Principal::almighty(FIRST_ADMIN, 0) }
     }
@@ -206,8 +206,8 @@ impl Principal {
         self.credential == Credential::Nothing
     }
 
-    /// The token's expiry time, after which [`AccessState::renew`](super::AccessState::renew)
-    /// rejects it.
+    /// The token's expiry time. [`AccessState::renew`](super::AccessState::renew) rejects expired
+    /// tokens.
     pub fn ends(&self) -> Option<TxClock> {
         self.ends
     }
@@ -296,8 +296,8 @@ impl Principal {
         ranges.max_by_key(|range| (range.end.is_none(), &range.end))
     }
 
-    /// Whether every key of the range is granted. The start key is checked even if the range is
-    /// empty, so that an empty range does not reveal whether a table exists.
+    /// Whether the permission covers every key in the range. The start key is checked even if the
+    /// range is empty, so that an empty range does not reveal whether a table exists.
     fn covers(&self, right: RowPermission, table: TableRef, start: &[u8], end: Option<&[u8]>) -> bool {
         let mut at = start;
         // Follow consecutive grants, because several adjacent prefixes may cover the range

@@ -30,8 +30,8 @@ pub struct AccessState {
     version: u64,
     list_version: u64,
     list: Arc<BoundList>,
-    /// The name of every user that has ever been in the list. A user's number is its index plus
-    /// one.
+    /// The name of every user that has ever been in the list. A user's number is the index of its
+    /// name plus one.
     names: Arc<Vec<Arc<str>>>,
     /// Maps user names to user numbers.
     numbers: Arc<HashMap<Arc<str>, UserNumber>>,
@@ -80,7 +80,7 @@ pub struct NewToken {
 pub struct Replaced {
     /// The ID of the old token.
     pub id: TokenId,
-    /// The latest time at which the old token expires. Until then both tokens are valid.
+    /// The time by which the old token expires. Until it expires, both tokens are valid.
     pub ends: TxClock,
 }
 
@@ -237,9 +237,9 @@ impl AccessState {
         Ok(Some(AccessState { names: Arc::new(names), numbers, ..self.next() }))
     }
 
-    /// Replaces the list. If `expected` is given, the list must have that version. `table` looks up
-    /// the ID of a table by name. Permissions stay bound to that ID for as long as the list names
-    /// the table, so that a user who may rename tables cannot transfer permissions.
+    /// Replaces the access list. If `expected` is given, the current list must have that version.
+    /// `table` looks up the ID of a table by name. Permissions stay bound to that ID for as long as
+    /// the list names the table, so that a user cannot transfer permissions by renaming tables.
     ///
     /// Users omitted from the new list lose their tokens permanently, so a later user with the same
     /// name does not inherit them. The name keeps its user number.

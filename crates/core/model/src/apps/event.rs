@@ -1,4 +1,4 @@
-//! The parts of the queued-event row format that cohorts use.
+//! The row format for queued events, limited to the parts that cohorts use.
 
 use super::QueueId;
 use crate::anchor::place;
@@ -31,9 +31,9 @@ impl EventKey {
         EventKey { queue, ..EventKey::default() }
     }
 
-    /// Returns the placeholder key for adding an undelayed event to the same lane (the events with
-    /// the same queue and hash). The cohort fills in the transaction's timestamp as the due time,
-    /// so events in a lane are in commit order regardless of the wall clocks.
+    /// Returns the placeholder key for adding an event with no delay to this event's lane (the
+    /// events with the same queue and hash). The cohort fills in the transaction's timestamp as the
+    /// due time, so events in a lane are in commit order regardless of the wall clocks.
     pub fn placeholder(&self) -> EventKey {
         EventKey { queue: self.queue, hash: self.hash, ..EventKey::default() }
     }

@@ -16,7 +16,7 @@ use serde_json::value::RawValue;
 use std::collections::BTreeSet;
 use std::fmt::Write;
 
-/// The maximum number of characters of invalid input that an error quotes.
+/// Error messages quote at most this many characters of invalid input.
 const QUOTE_CHARS_MAX: usize = 40;
 
 /// The reason why a submitted atlas is invalid. Nothing has changed.
@@ -67,10 +67,10 @@ struct Fields<'a> {
 impl Atlas {
     /// Parses the cohorts that an administrator submits.
     ///
-    /// Hosts are JSON integers or strings in the grammar of [`crate::number`]; lists are sets. The
-    /// state is case-insensitive and defaults to *settled*. Unknown fields are ignored, so the
-    /// output of a later version of Skein can be submitted again. Every returned cohort is valid,
-    /// none is empty, and their number is a power of two.
+    /// Hosts are JSON integers or strings in the grammar of [`crate::number`], and host lists are
+    /// treated as sets. The state is case-insensitive and defaults to *settled*. Unknown fields are
+    /// ignored, so output from a later version of Skein is also accepted. Every returned cohort is
+    /// valid and non-empty, and the cohort count is a power of two.
     pub fn parse_targets(json: &[u8]) -> Result<Vec<Cohort>, AtlasError> {
         if ATLAS_BYTES_MAX < json.len() {
             return Err(AtlasError::TooLong { bytes: json.len() });

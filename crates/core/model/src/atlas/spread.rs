@@ -1,5 +1,5 @@
-//! Replica placement by greedy local search: proposes which peers should hold which cohort, given
-//! their capacities and failure domains.
+//! Replica placement by greedy local search: proposes which peers should hold each cohort, based on
+//! the peers' capacities and failure domains.
 //!
 //! The goals, in order of priority, are to keep a cohort's replicas in separate failure domains
 //! where possible, to give each peer its fair share of the data within [`TOLERANCE`], and to move
@@ -117,8 +117,8 @@ pub fn resized(now: &[Share], count: usize) -> Vec<Share> {
     (0..count).map(one).collect()
 }
 
-/// The number of replica pairs that share a failure domain, at each domain level. The largest level
-/// comes first, because it matters most.
+/// The number of replica pairs that share a failure domain, at each domain level. The level with
+/// the largest domains comes first, because it matters most.
 type Together = Vec<u32>;
 
 struct Cohort {
@@ -396,8 +396,8 @@ fn share_out(sites: &[&Site], those: &[usize], depth: usize, replicas: f64, fair
     }
 }
 
-/// The minimum and maximum number of replicas of a cohort that each domain gets when as few
-/// replicas as possible share a domain. `sizes` are the numbers of sites in the domains.
+/// For each domain, the minimum and maximum number of a cohort's replicas that it holds when they
+/// are spread as evenly as possible. `sizes` gives the number of sites in each domain.
 fn even(sizes: &[usize], replicas: usize) -> Vec<(usize, usize)> {
     let held = |level: usize| sizes.iter().map(|size| level.min(*size)).sum::<usize>();
     let level = (0..=replicas).rev().find(|level| held(*level) <= replicas).unwrap_or(0);

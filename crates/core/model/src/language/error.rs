@@ -6,8 +6,8 @@ use std::fmt;
 /// The maximum number of problems that an error lists.
 pub const PROBLEMS_MAX: usize = 100;
 
-/// How many characters before and after the problem are shown for a long line. Tools that strip
-/// line breaks turn a whole text into one long line; repeating it for each problem would take
+/// How many characters of a long line are shown before and after the problem. Tools that strip line
+/// breaks turn the entire input into one line, and repeating that line for each problem would take
 /// quadratic space.
 const CONTEXT_CHARS: usize = 80;
 
@@ -75,8 +75,8 @@ pub(super) fn locate<F>(text: &str, mut faults: Vec<(usize, F)>) -> Vec<TextProb
     let mut problems = Vec::with_capacity(faults.len());
     let mut faults = faults.into_iter().peekable();
     let mut start = 0;
-    // Unlike `lines`, `split` yields an empty line after a trailing line break. It is needed to
-    // locate an error at the very end of the input.
+    // Unlike `lines`, `split` yields an empty line after a trailing line break. That line is needed
+    // to locate an error at the very end of the input.
     for (i, line) in text.split('\n').enumerate() {
         let end = start + line.len();
         while let Some((offset, fault)) = faults.next_if(|(offset, _)| *offset <= end) {

@@ -75,8 +75,8 @@ pub(super) const WHITE_SPACE: [char; 4] = [' ', '\t', '\n', '\r'];
 
 /// The source text of an object field or array element.
 pub(super) struct Child<'a> {
-    /// The text between the previous value, or the opening bracket, and this value: the comma,
-    /// white space, and the quoted name with its colon.
+    /// The text between the previous value (or the opening bracket) and this value: the comma,
+    /// whitespace, and the quoted name with its colon.
     pub(super) lead: &'a str,
     /// The unescaped field name; see [`Unescaped`]. Empty for an array element.
     pub(super) name: Cow<'a, [u8]>,

@@ -26,7 +26,7 @@ struct Place<'a> {
     table: &'a str,
     clause: Range<usize>,
     name: Range<usize>,
-    /// The setting name and span of each field, including its semicolon.
+    /// Each field's setting name and span. The span includes the semicolon.
     fields: Vec<(String, Range<usize>)>,
 }
 
@@ -139,7 +139,7 @@ impl Schema {
     }
 
     fn edited(&self, mut edits: Vec<(Range<usize>, String)>) -> Result<Schema, SchemaError> {
-        // Apply the edits from the end, so that the remaining positions stay valid.
+        // Apply the edits from last to first, so that the remaining positions stay valid.
         edits.sort_by_key(|(range, _)| (range.start, range.end));
         let mut text = self.text.clone();
         for (range, new) in edits.into_iter().rev() {

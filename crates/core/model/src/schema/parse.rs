@@ -262,8 +262,8 @@ impl SchemaParser<'_> {
             text.push_str(" idle");
             self.cursor.advance();
         }
-        // The TTL parser accepts a bare number of seconds for use by programs, but the schema
-        // requires a unit.
+        // The TTL parser accepts a bare number of seconds, as a convenience for programs, but the
+        // schema requires a unit.
         let has_unit = !text.ends_with(|c: char| c.is_ascii_digit());
         Ttl::parse(&text).filter(|_| has_unit).ok_or((here, SchemaFault::Expire))
     }

@@ -36,8 +36,8 @@ impl Core {
         }
     }
 
-    /// Whether the group has committed entries that are not yet durable on this replica, or would
-    /// have committed them but for this replica's disk.
+    /// Whether some entries are not yet durable on this replica and are either already committed or
+    /// waiting only for this replica's disk.
     pub(crate) fn is_left_behind(&self) -> bool {
         self.durable < self.durable_on_others().unwrap_or(self.leader_committed)
     }
@@ -65,8 +65,8 @@ impl Core {
         self.membership().is_quorum(answers)
     }
 
-    /// Whether a follower has persisted an entry from this leader's term, which shows that its disk
-    /// works and it can be elected.
+    /// Whether a follower has persisted an entry from this leader's term, which shows that the
+    /// follower has a working disk and can be elected.
     pub(crate) fn has_written(&self, node: u64) -> bool {
         matches!(&self.role, Role::Leader(leading)
             if leading.followers.get(&node).is_some_and(|progress| leading.first < progress.matched()))

@@ -1,9 +1,9 @@
 //! Raft leader election with pre-vote: starting elections and granting votes.
 //!
 //! A follower that has received a message from its leader does not vote for another replica for one
-//! lease period, regardless of the term (thesis, 4.2.3). Leader leases rely on this promise, so a
-//! follower also does not request votes during that period. It then starts with a pre-vote (9.6),
-//! which does not disturb the group.
+//! lease period, regardless of the term (Raft thesis, section 4.2.3). Leader leases rely on this
+//! promise, so the follower does not request votes during that period either. Afterwards, it starts
+//! with a pre-vote (section 9.6), which does not disrupt the group.
 
 use super::heartbeats::{LOOKS, heartbeat_after};
 use super::{Core, Effect, Message, Role};
@@ -72,8 +72,8 @@ impl Core {
         self.send(to, Message::VoteResponse { pre, term: self.vote.term, asked, granted });
     }
 
-    /// Whether this replica has promised a leader not to vote for another replica, or may have done
-    /// so. Also true on a leader that holds a lease.
+    /// Whether this replica has promised, or may have promised, a leader not to vote for another
+    /// replica. Also true on a leader that holds a lease.
     fn is_promised(&self, now: Instant) -> bool {
         self.bound_until.is_some_and(|until| now < until)
             || self.heard_leader.is_some_and(|heard| now < heard + self.timing.lease)

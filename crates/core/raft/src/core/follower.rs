@@ -47,8 +47,9 @@ impl Core {
         let begin = previous.map_or(0, |previous| previous.index + 1);
         let ours = self.ids.before(begin);
         if ours != previous && self.committed < begin {
-            // The logs do not match. Any entry from the same leader as the conflicting entry may
-            // also conflict, so ask the current leader to resend from the first of them.
+            // The logs do not match. Other entries written by the same leader as the conflicting
+            // entry may also conflict, so ask the current leader to resend from the first such
+            // entry.
             let end = match ours {
                 Some(other) => self.ids.first_of_leader(other.index),
                 None => self.ids.end(),

@@ -127,9 +127,9 @@ impl Core {
     ///
     /// The blank entry helps to detect a rollback. If this replica is later restored from a machine
     /// snapshot, it could form a majority with the unresponsive voter. Another follower can detect
-    /// that only if it knows of a committed entry that the snapshot lacks. The last write alone may
-    /// not be enough: if the leader fails immediately after committing it, followers never learn
-    /// that it was committed.
+    /// the rollback only if it knows of a committed entry that the snapshot lacks. The last write
+    /// alone may not be enough: if the leader fails immediately after committing it, followers
+    /// never learn that it was committed.
     pub(crate) fn write_if_degraded(&mut self, now: Instant) {
         let Role::Leader(leading) = &self.role else { return };
         let is_silent = |voter| {
@@ -168,8 +168,8 @@ impl Core {
             true => durable,
             false => leading.followers.get(&node).map_or(0, Progress::matched),
         };
-        // Count only entries that are durable in a replica's log, regardless of its store, because
-        // recovery relies on the log.
+        // Count only entries that are durable in a replica's log, regardless of what its store
+        // contains, because recovery relies on the log.
         let end = self.membership().reached(has).min(durable);
         // Entries from earlier terms are committed only together with an entry from the current
         // term (thesis, 3.6.2).
@@ -181,7 +181,7 @@ impl Core {
         self.settle_members();
     }
 
-    /// Whether a majority without this node has persisted all committed entries.
+    /// Whether a majority that excludes `node` has persisted all committed entries.
     pub(crate) fn needs_not(&self, node: u64) -> bool {
         let Role::Leader(leading) = &self.role else { return false };
         let has_all = |voter: u64| match voter == self.me.replica_id {
@@ -229,7 +229,8 @@ impl Core {
             && let Some(promised) = progress.misses(at, end)
         {
             // Ask the follower to check whether it has lost entries. The leader cannot determine
-            // this, because the rejection may have been sent before the follower received them.
+            // this, because the follower may have sent the rejection before receiving those
+            // entries.
             self.send(from, Message::AppendRejected { term: self.vote.term, at: promised, end });
         }
     }
@@ -360,8 +361,9 @@ impl Core {
     }
 
     /// Starts a leadership check with all members, and returns a stamp and a log position.
-    /// Leadership is confirmed once [`Core::is_confirmed`] accepts the stamp. Every write
-    /// acknowledged before this call is then committed below the returned position.
+    /// Leadership is confirmed once [`Core::is_confirmed`] accepts the stamp. Confirmation
+    /// guarantees that every write acknowledged before this call is committed and precedes the
+    /// returned position.
     pub(crate) fn confirm(&mut self, now: Instant) -> Result<(u64, u64), NotTaken> {
         let Role::Leader(leading) = &self.role else { return Err(NotTaken::NotLeader) };
         let end = self.committed.max(leading.first + 1);

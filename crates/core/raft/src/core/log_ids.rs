@@ -18,8 +18,8 @@ pub(crate) struct LogIds {
 }
 
 impl LogIds {
-    /// Describes a log that begins after `purged` and ends at `end`. Finds the spans by binary
-    /// search with few calls of `leader_at`, because each leader's entries are contiguous.
+    /// Describes a log that begins after `purged` and ends at `end`. Each leader's entries are
+    /// contiguous, so a binary search finds the spans with only a few calls to `leader_at`.
     pub(crate) fn find<E>(
         purged: Option<LogId>,
         end: u64,
@@ -52,7 +52,7 @@ impl LogIds {
         self.end
     }
 
-    /// The ID of the entry at `index`. Also known for the last purged entry.
+    /// The ID of the entry at `index`, which may also be the last purged entry.
     pub(crate) fn get(&self, index: u64) -> Option<LogId> {
         if let Some(purged) = self.purged
             && index <= purged.index
@@ -101,8 +101,7 @@ impl LogIds {
         self.before(self.end)
     }
 
-    /// The index of the first entry by the same leader as the entry at `index`, among the entries
-    /// still in the log.
+    /// The index of the earliest unpurged entry that has the same leader as the entry at `index`.
     pub(crate) fn first_of_leader(&self, index: u64) -> u64 {
         let after = self.spans.partition_point(|(first, _)| *first <= index);
         after.checked_sub(1).and_then(|at| self.spans.get(at)).map_or(self.start(), |(first, _)| *first)

@@ -17,8 +17,8 @@ const IN_FLIGHT: usize = 64;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[cfg_attr(test, derive(Hash))]
 enum ProgressState {
-    /// The leader does not know yet where the follower's log ends or differs, and sends one message
-    /// at a time. Holds the time at which the last message was sent.
+    /// The leader does not yet know where the follower's log ends or diverges from its own, so it
+    /// sends one message at a time. Holds the time at which the last message was sent.
     Probe(Option<Instant>),
     /// The leader sends messages without waiting for responses, each continuing where the previous
     /// message ended.
@@ -91,7 +91,7 @@ impl Progress {
         self.next
     }
 
-    /// Whether the leader should send entries now, if its log ends at `end`.
+    /// Whether the leader should send entries now. `end` is the end of the leader's log.
     pub(super) fn needs_entries(&self, end: u64, now: Instant, election_timeout: Duration) -> bool {
         match self.state {
             // Probe even if there are no entries to send, because the logs are not yet known to
@@ -125,8 +125,8 @@ impl Progress {
         self.land(u64::MAX);
     }
 
-    /// Records that the follower has installed a snapshot that ends at `end`, or the transfer
-    /// failed (`None`).
+    /// Records the result of a snapshot transfer. `end` is the end position of the installed
+    /// snapshot, or `None` if the transfer failed.
     pub(super) fn snapshot_ended(&mut self, end: Option<u64>) {
         if self.state == ProgressState::Snapshot {
             self.state = ProgressState::Probe(None);

@@ -2,12 +2,12 @@
 //! replica snapshots, and rows moving to another cohort. Copies run at full speed when there are no
 //! writes, and otherwise only as fast as write latency allows.
 //!
-//! The control signal is the time from an entry's proposal to its application, which suffers when
-//! the disk, the CPU or the network is busy. The throttle learns the baseline latency while nothing
-//! is copied. During a copy, the rate falls by a factor when entries take much longer than usual,
-//! and otherwise rises step by step. TCP shares a link by the same rule (Chiu and Jain, "Analysis
-//! of the Increase and Decrease Algorithms", 1989). The increase is a factor here, too, because
-//! useful rates differ by a factor of a hundred.
+//! The control signal is the time from an entry's proposal to its application, which grows when the
+//! disk, the CPU or the network is busy. The throttle learns the baseline latency while no copy is
+//! running. During a copy, the rate falls by a constant factor when entries take much longer than
+//! usual, and otherwise rises gradually. TCP congestion control follows the same principle (Chiu
+//! and Jain, "Analysis of the Increase and Decrease Algorithms", 1989). Here, the increase is also
+//! multiplicative, because useful rates span two orders of magnitude.
 
 use crate::shell::outbound::{Load, Throttle};
 use metrics::{Counter, Gauge};

@@ -98,7 +98,7 @@ impl<M: Machine> Housekeeper<M> {
             return snapshots;
         }
         // Find the slowest follower; only a leader has this information. Skip followers that are
-        // receiving a snapshot, or have no entries and will receive one, because they do not need
+        // receiving a snapshot, and empty followers that will receive one, because they do not need
         // earlier entries.
         let followers = self.engine.look(|core| core.followers());
         let waits =

@@ -3,11 +3,11 @@
 //!
 //! A follower that receives a message from its leader does not vote for another replica for
 //! [`Timing::lease`](super::Timing::lease). After a restart it withholds its vote for the same
-//! period, because it may have made a promise before. The leader counts from the moment at which it
-//! *sent* the message that a quorum has acknowledged. It subtracts a margin for clocks that run at
-//! different speeds, so its lease ends before the followers' promises do. A leadership transfer
-//! allows an immediate election. It therefore ends the lease for the rest of the term, because its
-//! message may arrive late.
+//! period, because it may have made such a promise before the restart. The leader measures its
+//! lease from when it *sent* the message that a quorum has acknowledged. It subtracts a margin for
+//! clock drift, so its lease ends before the followers' promises do. A leadership transfer allows
+//! an immediate election, and the transfer message may arrive late, so a transfer invalidates the
+//! lease for the rest of the term.
 
 use super::{Group, SuspendClock};
 use crate::machine::Machine;
@@ -21,7 +21,8 @@ use tokio::time::Instant;
 /// agree exactly.
 const SUSPENDED_MIN: Duration = Duration::from_millis(20);
 
-/// Detects that the machine was suspended. The clock that measures leases does not count that time.
+/// Detects that the machine was suspended. The clock that measures leases does not advance during a
+/// suspension.
 pub(super) struct Suspended {
     clock: Option<SuspendClock>,
     /// Whether the machine can be suspended without detection.

@@ -53,8 +53,9 @@ impl<M: Machine> Group<M> {
     ///
     /// # Errors
     ///
-    /// [`GroupError::NotLeader`]; [`GroupError::Membership`] for a set that is empty, too large or
-    /// names a host twice. Dropping the future does not stop a step that has begun.
+    /// Returns [`GroupError::NotLeader`] if this replica is not the leader, or
+    /// [`GroupError::Membership`] if the set is empty, is too large or lists a host twice. Dropping
+    /// the future does not stop a step that has begun.
     pub async fn reconcile(&self, wanted: &BTreeSet<ReplicaAddr>) -> Result<Reconcile, GroupError> {
         check_wanted(wanted)?;
         let status = self.status();
@@ -164,8 +165,9 @@ impl<M: Machine> Group<M> {
         Ok(Reconcile::Waiting(why))
     }
 
-    /// Returns a reason to wait unless a majority of these replicas is responding. Making them the
-    /// voters would otherwise block all commits, including an entry that reverts the change.
+    /// Returns a reason to wait unless a majority of these replicas is responding. Without that
+    /// majority, making them the voters would block all commits, including an entry that reverts
+    /// the change.
     fn unanswering(&self, ids: &BTreeSet<u64>, status: &RaftGroupStatus) -> Option<Reconcile> {
         let election_timeout = self.inner.timing.lease;
         let answers = |member: &&MemberStatus| member.silent.is_some_and(|silent| silent <= election_timeout);

@@ -124,8 +124,8 @@ impl<M: Machine> Relocation<M> {
         Ok(self.copy.checkpoint().await?)
     }
 
-    /// Stops the replica, and copies its vote and the entries after the copied state to an empty
-    /// log. They are durable on return.
+    /// Stops the replica, and copies its vote and the remaining entries (those that follow the
+    /// copied state) to an empty log. Both are durable on return.
     pub async fn copy_log(&self, to: &GroupLog) -> Result<(), RelocationError> {
         self.group.close().await;
         let (copied, _) = self.span()?;

@@ -14,8 +14,8 @@
 //! successor cannot commit anything.
 //!
 //! A replica that has lost acknowledged entries stops, but remains a member. It is deleted once the
-//! leader confirms that a majority that excludes it has all committed entries. The leader then
-//! replaces it like any other member whose replica no longer exists.
+//! leader confirms that all committed entries are stored on a majority, not counting that replica.
+//! The leader then replaces it like any other member whose replica no longer exists.
 
 use super::{Group, GroupError, RaftGroupStatus};
 use crate::lineage::Lineage;
@@ -33,8 +33,9 @@ use tokio::time::{Instant, timeout_at};
 /// The other replicas' responses to a rebuild request.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct RebuildAdvice {
-    /// The lineage of the committed entries, if the leader confirms that a majority without the
-    /// replica has them all. The replica may be deleted unless its own lineage conflicts with it.
+    /// The lineage of the committed entries, if the leader confirms that they are all stored on a
+    /// majority, not counting the requesting replica. That replica may be deleted unless its own
+    /// lineage conflicts with this one.
     pub confirmed: Option<Lineage>,
     /// The hosts that did not respond, or whose replica is not open.
     pub absent: BTreeSet<HostId>,
@@ -198,9 +199,9 @@ async fn ask(
 /// Asks these replicas of a group whether a retired replica may be deleted. Only the leader can
 /// agree. The retired replica does not change.
 ///
-/// If the leader agrees, returns the lineage of the committed entries. A replica whose own lineage
-/// conflicts with it has writes that the group lacks, and must be kept. Each replica has
-/// `election_timeout` to respond. Also returns `None` if no leader was reached.
+/// If the leader agrees, returns the lineage of the committed entries. A replica with a conflicting
+/// lineage has writes that the group lacks, and must be kept. Each replica has `election_timeout`
+/// to respond. Returns `None` if the leader refuses or cannot be reached.
 pub async fn may_remove(
     peers: &Arc<dyn Peers>,
     group: RaftGroupId,

@@ -73,8 +73,8 @@ impl RaftGroupStatus {
 
 impl<M: Machine> Group<M> {
     /// Whether the group has a leader that a majority follows, as far as this replica knows.
-    /// Becomes false within three seconds after a leader loses its majority or a follower loses its
-    /// leader, which is longer than an election takes.
+    /// Becomes false within three seconds of a leader losing its majority or a follower losing its
+    /// leader. That limit is longer than an election takes.
     pub fn is_led(&self) -> bool {
         self.inner.engine.look(|core| core.is_led(Instant::now()))
     }

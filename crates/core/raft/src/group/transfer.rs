@@ -20,10 +20,11 @@ impl<M: Machine> Group<M> {
     ///
     /// # Errors
     ///
-    /// [`GroupError::NotLeader`]; [`GroupError::Membership`] if the replica is not a voter, is too
-    /// far behind or does not respond; [`GroupError::NoQuorum`] if it did not take over in time. In
-    /// the last case another election follows soon. Dropping the future does not stop a transfer
-    /// that has begun.
+    /// Returns [`GroupError::NotLeader`] if this replica is not the leader;
+    /// [`GroupError::Membership`] if the target is not a voter, is too far behind or does not
+    /// respond; or [`GroupError::NoQuorum`] if the target does not take over in time. In the last
+    /// case another election follows soon. Dropping the future does not stop a transfer that has
+    /// begun.
     pub async fn transfer(&self, to: StoreId) -> Result<(), GroupError> {
         let group = self.clone();
         let done = tokio::spawn(async move { group.hand_over(to).await });

@@ -51,7 +51,7 @@ pub(crate) struct Applier<M: Machine> {
     /// The state machine's applied position in the log.
     pub(crate) place: Place,
     pub(crate) received: mpsc::Receiver<Received<M>>,
-    /// The reason that a committed entry is waiting for disk space, if any.
+    /// If a committed entry is waiting for disk space, the reason for the wait.
     pub(crate) full: Arc<watch::Sender<Option<String>>>,
     /// The follower's batch size in entries, estimated from the sizes of recently applied entries.
     pub(crate) some: u64,
@@ -62,8 +62,8 @@ impl<M: Machine> Applier<M> {
     pub(crate) async fn run(mut self) {
         let mut failure = self.engine.health.watch();
         let work = async {
-            // Whether this replica has committed entries of its own that the followers may not know
-            // to be committed.
+            // Whether the followers may be unaware that some entries appended by this replica are
+            // committed.
             let mut commit_unsent = false;
             // The deadline for the current batch, if any.
             let mut until = None;

@@ -1,10 +1,10 @@
 //! Drives a replica's [`Core`]: feeds it events and executes the resulting effects, which are log
 //! writes, messages to other replicas and proposal callbacks.
 //!
-//! The engine has no task of its own. The task or thread with an event (a message, a durable write,
-//! a deadline, a proposal) takes the lock, passes the event to the core and carries out the
-//! effects. None of this blocks. So an entry takes few steps from its proposal to the quorum, and
-//! the groups of a process share writes to the disk and the network without coordination.
+//! The engine has no task of its own. The task or thread that delivers an event (a message, a
+//! durable write, a deadline, a proposal) takes the lock, passes the event to the core and carries
+//! out the effects. None of this blocks. As a result, a proposed entry reaches a quorum in only a
+//! few steps, and the groups in a process share disk and network writes without coordination.
 
 use super::health::{Failure, Health};
 use super::log_store::LogStore;
@@ -97,7 +97,7 @@ pub(crate) struct Engine {
     pub(crate) health: Health,
     state: Mutex<EngineState>,
     role: watch::Sender<Role>,
-    /// The number of copies to other drives in progress. The log is not purged while this is
+    /// The number of in-progress copies to other drives. The log is not purged while this is
     /// non-zero.
     pub(crate) log_holds: AtomicU64,
     /// The number of applied entries.
@@ -439,8 +439,8 @@ impl Engine {
             }
             let installed = state.core.installed(last, membership);
             state.core.remember(past);
-            // Use an epoch that the core ignores. It needs only the completion of the purge, after
-            // which the log continues from the snapshot.
+            // Use an epoch that the core ignores. The core only needs to know when the purge
+            // completes, because the log then continues from the snapshot.
             let truncate = Owed::Truncate { end: last.index, epoch: u64::MAX };
             let owed = [truncate, Owed::Purge { last, epoch: installed.epoch }];
             later.failure = self.owe(state, if installed.conflicts { &owed } else { &owed[1..] }).err();

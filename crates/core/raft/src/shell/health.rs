@@ -6,8 +6,8 @@ use std::fmt;
 use std::sync::{Arc, OnceLock};
 use tokio::sync::watch;
 
-/// The reason that a replica has stopped permanently. Which data survived is not known until the
-/// next restart.
+/// The reason that a replica has stopped permanently. Only the next restart reveals which data
+/// survived.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Failure {
     /// Stored data failed an integrity check.

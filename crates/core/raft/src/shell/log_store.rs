@@ -113,7 +113,8 @@ impl LogStore {
         self.log.truncate_after(end.checked_sub(1), done)
     }
 
-    /// Removes the entries up to the end of `past`, which is not empty, and keeps their lineage.
+    /// Removes the entries up to the end of `past`, but keeps their lineage. `past` must not be
+    /// empty.
     pub(crate) fn purge(&self, past: &Lineage, done: Done) -> Result<(), LogError> {
         self.log.purge(past.end().saturating_sub(1), encode_lineage(past), done)
     }

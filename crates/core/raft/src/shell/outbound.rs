@@ -120,7 +120,7 @@ impl<M: Machine> Outbound<M> {
     }
 
     /// The index of the oldest snapshot that a follower is fetching. The follower needs the log
-    /// from there on.
+    /// from that index onwards.
     pub(crate) fn oldest_index(&self) -> Option<u64> {
         locked(&self.sending).values().filter(|out| out.heard).map(|out| out.progress.index).min()
     }

@@ -78,8 +78,8 @@ pub(crate) fn recover(log: &LogStore, place: &Place) -> Result<Recovered, Failur
 
 /// Removes the entries up to `last`, which the snapshot replaces, and any conflicting ones.
 fn go_on_after(log: &LogStore, ids: &mut LogIds, last: LogId) -> Result<(), LogError> {
-    // There is no need to wait for the truncation, because later writes become durable only after
-    // it does.
+    // There is no need to wait for the truncation, because it becomes durable before any later
+    // write does.
     if last.index < ids.end() {
         log.truncate(last.index, Box::new(|_| ()))?;
         ids.truncate(last.index);

@@ -40,7 +40,8 @@ use xxhash_rust::xxh3::Xxh3;
 
 const VERSION: u8 = 4;
 
-/// The replica IDs of sender and receiver. A `to` of 0 addresses any replica at that store.
+/// The replica IDs of the sender and the receiver. A `to` of 0 addresses whichever replica is in
+/// the destination store.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Endpoints {
     pub(crate) from: u64,
@@ -52,13 +53,13 @@ pub(crate) struct Endpoints {
 pub(crate) enum Request {
     Install(Install),
     Fetch(Fetch),
-    /// Asks for the ID of the replica at that store and whether it is staying in the group. The
-    /// leader asks before it adds a member.
+    /// Asks for the ID of the replica in the destination store, and whether that replica is staying
+    /// in the group. The leader sends this request before adding a member.
     Who,
     /// Asks the leader whether the sender may be deleted.
     MayEnd,
-    /// Asks whether the sender may be deleted although it is a member, because it has lost entries
-    /// that it had acknowledged.
+    /// Asks whether the sender, which has lost acknowledged entries, may be deleted even though it
+    /// is still a member.
     MayRebuild,
 }
 
@@ -92,7 +93,7 @@ pub(crate) struct Install {
     pub(crate) place: Place,
     /// The lineage of the entries that the snapshot includes.
     pub(crate) lineage: Lineage,
-    /// The snapshot's ID, valid as long as the sender keeps it.
+    /// The snapshot's ID, valid for as long as the sender keeps the snapshot.
     pub(crate) snapshot: u64,
     /// The approximate size in bytes.
     pub(crate) bytes: u64,

@@ -310,8 +310,8 @@ impl Cluster {
         self.leader_now().unwrap()
     }
 
-    /// Proposes a command to a replica if it believes that it is the leader. The result is recorded
-    /// later.
+    /// Proposes a command to a replica, provided that the replica considers itself the leader. The
+    /// result is recorded later.
     pub async fn propose_to(&mut self, host: HostId) -> u64 {
         let command = self.next_command;
         self.next_command += 1;

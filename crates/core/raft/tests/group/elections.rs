@@ -113,8 +113,8 @@ fn leadership_is_handed_over_in_a_moment() {
             let (group, to) = (cluster.group(old).clone(), cluster.replica(next.0).store);
             let handover = tokio::spawn(async move { group.transfer(to).await });
             let waited = cluster.until("the other leads", |c| c.group(next).role().borrow().leading).await;
-            // Without the transfer, there would be no leader until the lease has expired. (The log
-            // has its own threads, which a busy machine may delay.)
+            // Without the transfer, there would be no leader until the lease expired. (The log has
+            // its own threads, which may run late on a busy machine.)
             assert!(waited < Duration::from_millis(500), "seed {seed}: {waited:?}");
             assert!(!cluster.group(old).lease_valid(term));
             cluster.while_stepping(handover).await.unwrap().unwrap();

@@ -51,8 +51,8 @@ fn a_follower_far_behind_takes_a_snapshot_and_goes_on_where_it_was_cut() {
             // after each interruption would have needed many more.
             let pieces = cluster.net.pieces_sent();
             assert!((52..80).contains(&pieces), "seed {seed}: {pieces} pieces");
-            // The replica can restart from the installed snapshot, even before any other data was
-            // made durable.
+            // The replica can restart from the installed snapshot, even if no other data has been
+            // made durable yet.
             cluster.kill(down).await;
             cluster.start(down).await;
             cluster.converge(&[HostId(1), HostId(2), HostId(3)]).await;

@@ -68,8 +68,8 @@ impl MemDisk {
         MemDisk::default()
     }
 
-    /// Returns the disk as it would be after a power loss: `seed` decides for each 512-byte sector
-    /// written since its file's last sync whether it survives. This disk itself is not affected.
+    /// Returns the disk as it would be after a power loss. `seed` determines which of the unsynced
+    /// 512-byte sectors survive. The original disk is not affected.
     pub fn crash(&self, seed: u64) -> MemDisk {
         let mut random = seed;
         self.image(|| splitmix::next(&mut random) & 1 == 0)
@@ -107,8 +107,8 @@ impl MemDisk {
         }
     }
 
-    /// Makes all syncs fail after the next `n`. The data covered by a failed sync remains readable,
-    /// but is lost in the next crash.
+    /// Lets the next `n` syncs succeed and makes all later syncs fail. The data covered by a failed
+    /// sync remains readable, but is lost in the next crash.
     pub fn fail_sync_after(&self, n: u64) {
         lock(&self.state).syncs_until_failure = Some(n);
     }
@@ -129,8 +129,8 @@ impl MemDisk {
         lock(&self.state).syncs
     }
 
-    /// Limits the total size of all files, in bytes; creating a file beyond it fails with
-    /// `StorageFull`.
+    /// Limits the total size of all files, in bytes. Creating a file that would exceed the limit
+    /// fails with `StorageFull`.
     pub fn set_capacity(&self, bytes: u64) {
         lock(&self.state).capacity = Some(bytes);
     }

@@ -59,8 +59,8 @@ impl MemDrives {
         self.lock().get(&group)?.staged.clone()
     }
 
-    /// Sets whether the drives are full. While they are, all stores reject writes, including stores
-    /// created later, and the log cannot add segments.
+    /// Sets whether the drives are full. While they are full, all stores (including those created
+    /// later) reject writes, and the log cannot add segments.
     pub fn set_full(&self, full: bool) {
         self.full.store(full, Ordering::Relaxed);
         self.log.set_capacity(if full { 0 } else { u64::MAX });

@@ -39,8 +39,8 @@ const REMOVED: &str = "removed";
 const EXISTS: &str = "life";
 const ENDED: &str = "ended";
 
-/// A local directory, whose lock the caller holds. All its stores share one pool of memory and
-/// threads.
+/// Drives backed by a local directory that the caller has locked. All their stores share one pool
+/// of memory and threads.
 ///
 /// All files are accessed through open directory handles, so another server's directory is never
 /// modified, even if it is moved to the same path.
@@ -50,8 +50,8 @@ pub struct RealDrives {
     files: Arc<RealDisk>,
     pool: EnginePool,
     /// Each group has its own lock so that stores can be created in parallel. Creating a store
-    /// requires many syncs, and creating several concurrently takes little longer than creating
-    /// one.
+    /// requires many syncs, and creating several concurrently takes only slightly longer than
+    /// creating one.
     stores: Mutex<BTreeMap<RaftGroupId, Arc<Mutex<Stores>>>>,
 }
 

@@ -7,10 +7,10 @@
 //! of [`Keyspace::ALL`]. The engine needs no journal, because the write-ahead log provides
 //! durability. The trees' built-in memtables are not used.
 //!
-//! Every block of a table (data, index, filter, meta) carries a 128-bit xxh3 of its bytes and a
-//! checksum of its header, which `lsm-tree` verifies on each read from disk. It verifies neither
-//! the version file that lists the tables nor the footers of table files; [`check`] does that
-//! before the trees are opened.
+//! Every block of a table (data, index, filter, meta) carries a 128-bit xxh3 hash of its bytes and
+//! a checksum of its header, which `lsm-tree` verifies on each read from disk. That crate verifies
+//! neither the version file that lists the tables nor the footers of table files, so [`check`]
+//! verifies them before the trees are opened.
 
 mod background;
 mod ballast;
@@ -72,8 +72,8 @@ pub struct EngineOptions {
     /// The total cache size in bytes: a quarter for recently written rows, the rest for blocks of
     /// all keyspaces. [`EnginePool::set_memory`] cannot exceed it.
     pub cache_bytes: u64,
-    /// The total size of all write buffers, in bytes. A checkpoint starts when half of it is in
-    /// use; writes wait when all of it is.
+    /// The total size of all write buffers, in bytes. A checkpoint starts when the buffers are half
+    /// full, and writes wait when they are full.
     pub write_buffer_bytes: u64,
     /// The number of compaction threads. If zero, compaction runs only through [`Engine::compact`].
     /// Checkpoints use separate threads.
@@ -540,7 +540,7 @@ impl LsmShared {
         error
     }
 
-    /// Finds the corrupt file, if the keyspace is small enough to search it quickly.
+    /// Finds the corrupt file, if the keyspace is small enough to search quickly.
     fn blame(&self, keyspace: Keyspace, what: String, detail: String) -> EngineError {
         const SEARCH_BYTES_MAX: u64 = 256 << 20;
         let tree = self.tree(keyspace);

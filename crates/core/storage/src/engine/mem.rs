@@ -198,8 +198,8 @@ impl Engine for MemEngine {
             .collect();
         for (key, value) in doomed {
             Arc::make_mut(&mut state.durable[keyspace.slot()]).remove(&key);
-            // If the entry was overwritten since, the newer version is not flushed yet and must
-            // stay.
+            // If the entry has been overwritten since the last checkpoint, the newer version is not
+            // yet flushed and must be kept.
             if state.volatile[keyspace.slot()].get(&key) == Some(&value) {
                 Arc::make_mut(&mut state.volatile[keyspace.slot()]).remove(&key);
             }

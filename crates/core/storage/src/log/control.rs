@@ -62,7 +62,8 @@ pub(super) enum ControlRead {
     Control {
         control: Control,
         counter: u64,
-        /// Corruption in the other slot, if any. The valid slot may then be one update old.
+        /// Corruption in the other slot, if any. In that case, the valid slot may be one update
+        /// behind.
         other_damaged: Option<LogError>,
     },
 }

@@ -92,8 +92,8 @@ pub enum LogError {
         /// The maximum number of groups.
         max: usize,
     },
-    /// A write or a sync failed, so what is on the disk after the last durable record is unknown.
-    /// The log accepts no more writes; a restart determines what survived.
+    /// A write or a sync failed, so the disk's contents beyond the last durable record are unknown.
+    /// The log accepts no more writes; recovery at the next restart determines what survived.
     #[error("the log has stopped, because it could not {doing} {file}")]
     Failed {
         /// The failed operation, as a verb.
@@ -118,7 +118,7 @@ pub enum LogError {
     Options {
         /// The option name.
         option: &'static str,
-        /// A description of the problem, including a valid value.
+        /// A description of the problem, with a suggestion for a valid value.
         problem: String,
     },
 }

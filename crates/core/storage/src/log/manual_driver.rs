@@ -33,8 +33,8 @@ impl ManuallyDriven {
 /// Drives a log opened with [`super::Log::open_with_manual_driver`]. Records are written and
 /// callbacks run only when these methods are called or the log is closed.
 ///
-/// A simulation advances time by the sync latency between [`ManualDriver::write`] and
-/// [`ManualDriver::sync`]. A crash in that window occurs while bytes are written but not durable,
+/// Between [`ManualDriver::write`] and [`ManualDriver::sync`], a simulation advances time by the
+/// sync latency. A crash can therefore occur when bytes have been written but are not yet durable,
 /// as on a real machine.
 pub struct ManualDriver {
     turns: Arc<Mutex<Turns>>,
@@ -126,8 +126,8 @@ impl ManualDriver {
         lock(&self.turns).write(&self.shared)
     }
 
-    /// Makes the written records durable, calls the callbacks, prepares the next segment and
-    /// reclaims unused ones. Does nothing if nothing was written.
+    /// Makes the written records durable, runs the callbacks, prepares the next segment and
+    /// reclaims unused segments. Has no effect if nothing has been written.
     pub fn sync(&self) {
         lock(&self.turns).sync(&self.shared);
     }
@@ -153,7 +153,7 @@ impl ManualDriver {
         }
     }
 
-    /// Whether the log was closed or has failed, and all callbacks were called.
+    /// Whether the log has been closed or has failed, and all callbacks have run.
     pub fn has_ended(&self) -> bool {
         lock(&self.turns).has_ended
     }

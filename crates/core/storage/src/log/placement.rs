@@ -84,8 +84,8 @@ impl Placement {
             return Err(Short { segments: 1 });
         };
         // With next-fit packing, any two adjacent segments together hold more than one segment's
-        // worth of records. Whatever the record sizes, the guaranteed capacity is therefore that of
-        // half the prepared segments, rounded up.
+        // worth of records. Whatever the record sizes, the guaranteed capacity in segments is
+        // therefore half the number of prepared segments, rounded up.
         let promised = smallest * (self.ready.len() as u64).div_ceil(2);
         if bytes <= promised {
             return Ok(());

@@ -119,7 +119,7 @@ impl Summary {
         };
     }
 
-    /// Applies a purge; ignored if it is below an earlier one.
+    /// Applies a purge, unless a higher index has already been purged.
     pub fn purge(&mut self, index: u64, log_id: Bytes) {
         if self.purged.as_ref().is_some_and(|(purged, _)| index < *purged) {
             return;
@@ -235,8 +235,8 @@ impl Body<'_> {
     }
 }
 
-/// Appends one record, padding included, to `out`, whose length must be aligned. Returns its length
-/// without the padding.
+/// Appends one record, including padding, to `out`. The length of `out` must be aligned. Returns
+/// the record's length without the padding.
 pub(super) fn encode(
     out: &mut Vec<u8>,
     seed: u32,

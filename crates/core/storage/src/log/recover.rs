@@ -26,7 +26,7 @@ pub(super) struct Scan {
     pub control: Control,
     /// The counter of the control file's newest slot.
     pub counter: u64,
-    /// Corruption in one slot of the control file; the other slot was sufficient.
+    /// Corruption in one slot of the control file, if any. Recovery used the other slot.
     pub control_damage: Option<LogError>,
     /// The segments in use, oldest first. Their generations are consecutive.
     pub segments: Vec<Walked>,
@@ -61,7 +61,8 @@ pub(super) struct Walked {
 pub(super) struct Tail {
     pub segment: usize,
     pub at: u64,
-    /// Records from here to the tail, possibly in several segments, may never have been synced.
+    /// The position from which records may never have been synced. These records extend to the tail
+    /// and may span several segments.
     pub uncovered: (usize, u64),
 }
 
@@ -452,7 +453,7 @@ impl LogWalk<'_> {
         Ok(())
     }
 
-    /// Checks that every entry of a group is in an existing segment.
+    /// Checks that every group's entries are all in existing segments.
     fn check_whole(&self) -> Result<(), LogError> {
         for (group, memory) in &self.groups {
             if let Some(index) = memory.first_missing() {

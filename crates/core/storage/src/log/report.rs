@@ -1,4 +1,4 @@
-//! Reports on a stopped log, for `skein doctor`.
+//! Builds a report on a stopped log for `skein doctor`.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +10,7 @@ use super::read::read;
 use super::recover::scan;
 use crate::disk::Disk;
 
-/// The contents of a stopped log. Empty if there is none.
+/// The contents of a stopped log. The report is empty if no log exists.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LogReport {
     /// The in-use and prepared segments, oldest first.

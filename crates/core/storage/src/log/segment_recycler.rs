@@ -136,7 +136,7 @@ pub(super) fn check_files(shared: &Shared) -> Result<(), LogError> {
     Ok(())
 }
 
-/// Records that the log was closed cleanly, if it was.
+/// If the log was closed cleanly, records this in the control file.
 pub(super) fn note_close(shared: &Shared) {
     let queue = lock(&shared.queue);
     if queue.fault.is_none() {
@@ -257,7 +257,7 @@ fn remove(disk: &dyn Disk, name: &str) {
     }
 }
 
-/// Finds the oldest segment that still holds an entry of some group.
+/// Finds the oldest segment that still holds an entry from any group.
 fn look(shared: &Shared) -> Option<Found> {
     let (mut oldest, first) = {
         let queue = lock(&shared.queue);

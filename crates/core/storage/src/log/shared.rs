@@ -499,8 +499,8 @@ pub(super) fn queue(
 ) -> Queue {
     Queue {
         ops: Vec::new(),
-        // Entries found on disk have their sequence numbers as operation IDs, so new IDs begin
-        // above them.
+        // Entries recovered from disk use their sequence numbers as operation IDs, so new IDs start
+        // after the last sequence number.
         next_op: last_sequence + 1,
         durable_op: last_sequence + 1,
         durable_sequence: last_sequence,

@@ -66,7 +66,8 @@ fn eventually(what: &str, mut check: impl FnMut() -> bool) {
     }
 }
 
-/// Waits until the segment recycler has prepared the next segment, so that only the writer syncs.
+/// Waits until the segment recycler has prepared the next segment, so that subsequent syncs come
+/// only from the writer.
 fn settle(log: &Log) {
     eventually("preparing", || lock(&log.handle.shared.queue).room.ready() > 0);
 }

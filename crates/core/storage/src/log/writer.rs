@@ -288,8 +288,8 @@ impl Writer {
         self.ends_in_mark = matches!(body, Body::Mark);
     }
 
-    /// Adds the group state records, which exclude entries, at the start of a segment. They allow
-    /// earlier segments to be dropped.
+    /// Adds the group state records, which contain no entries, at the start of a segment. These
+    /// records allow earlier segments to be dropped.
     fn put_states(&mut self) {
         self.opening = false;
         let groups = std::mem::take(&mut self.groups);
@@ -320,8 +320,8 @@ impl Writer {
     }
 
     fn write_buffer(&mut self) -> Result<(), LogError> {
-        // Check that the previous record is still on disk. If it has been lost, recovery would not
-        // find the records written after it.
+        // Check that the previous record is still on disk. If it were lost, recovery would not find
+        // the records written after it.
         if let Some((at, sequence)) = self.last_written {
             self.shared.check_record(&self.segment, at, sequence)?;
         }

@@ -22,7 +22,7 @@ use xxhash_rust::xxh3::xxh3_64;
 /// any one of them pins the whole allocation.
 const SHARED_BYTES_MAX: usize = 16 << 10;
 
-/// One version to write. Without a value it is a tombstone.
+/// A version to write. A version without a value is a tombstone.
 #[derive(Debug, Clone, Copy)]
 pub struct Write<'a> {
     /// The row's table.
@@ -275,8 +275,8 @@ impl Rows {
         inner.retention.note(changes.position, &raises);
         if replays || changes.ownership.is_some() || !changes.raw.is_empty() {
             // Replayed and imported versions arrive out of timestamp order, so reset the time
-            // index. The ceiling is an upper bound on imported timestamps by the time the cohort
-            // starts serving their slice.
+            // index. By the time the cohort starts serving an imported slice, the ceiling is an
+            // upper bound on that slice's timestamps.
             let ceiling = ceiling.unwrap_or_else(|| self.meta_read().ceiling);
             let heads = changes.raw.iter().filter(|entry| entry.keyspace == Keyspace::Head);
             let times = heads.filter_map(|head| codec::decode_time(&head.value)).chain(latest);
@@ -387,7 +387,7 @@ impl Rows {
         Ok(())
     }
 
-    /// The position of a row in `rows`. Loads the row if it is not there yet.
+    /// Returns the position of a row in `rows`, loading the row first if necessary.
     #[inline]
     fn row_of(
         &self,

@@ -11,8 +11,8 @@ pub(super) struct Census {
     growth: i64,
     /// The number of rows minus `growth`, according to the last count.
     base: Option<i64>,
-    /// Whether a change that `growth` does not track has occurred since the last count began, so
-    /// that a recount is needed.
+    /// Whether a recount is needed because of a change that occurred after the last count began and
+    /// is not tracked by `growth`.
     is_stale: bool,
     counting: Option<Count>,
 }
@@ -41,8 +41,8 @@ impl Census {
 }
 
 impl Rows {
-    /// The approximate number of rows with a value in user tables. Until the first count is
-    /// complete, it includes deleted rows and index rows.
+    /// The approximate number of live rows in user tables. Until the first count is complete, the
+    /// estimate also includes deleted rows and index rows.
     pub fn row_estimate(&self) -> u64 {
         let counted = {
             let census = lock(&self.inner.census);

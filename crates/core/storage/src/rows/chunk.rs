@@ -1,8 +1,8 @@
 //! The chunk format for transferring entries between stores. Snapshots and resharding use the same
 //! format, which is also suitable for files.
 //!
-//! Entries are sent as they are stored, in ascending key order. A chunk contains the entries of one
-//! keyspace, in little-endian order:
+//! Entries are sent as they are stored, in ascending key order. A chunk contains entries from a
+//! single keyspace. Its layout is as follows, with little-endian integers:
 //!
 //! ```text
 //! at   0 | crc32c of bytes 4..length: u32
@@ -32,7 +32,7 @@ pub(super) const ENTRY_PREFIX: usize = 6;
 /// The keyspaces, indexed by their number in the chunk format. They are also sent in this order.
 pub(super) const KEYSPACES: [Keyspace; 4] = [Keyspace::Head, Keyspace::Past, Keyspace::Tx, Keyspace::Meta];
 
-/// The bytes are not a valid chunk of rows. None of its entries was used.
+/// The bytes are not a valid chunk of rows. None of the entries was used.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ChunkError {
     /// The chunk is corrupt; fetch it again.

@@ -42,7 +42,7 @@ pub enum DecodeError {
 /// A decoded `Head` or `Past` value. Does not retain the encoded bytes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Entry {
-    /// In `Head` the version's own timestamp, in `Past` the timestamp of the version that
+    /// In `Head`, the version's own timestamp. In `Past`, the timestamp of the version that
     /// superseded it.
     pub stamp: TxClock,
     header: VersionHeader,
@@ -171,8 +171,8 @@ fn decode_info_if(flag: u8, head: &[u8]) -> Result<Option<(TxClock, VersionInfo)
     Ok(Some((time, VersionHeader::decode_stored(rest)?.0.info)))
 }
 
-/// The creation timestamp of a `Tx` entry, which is retained until the default horizon passes that
-/// timestamp. `None` for entries that are retained indefinitely.
+/// The creation timestamp of a `Tx` entry. The entry is retained until the default horizon passes
+/// this timestamp. `None` for entries that are retained indefinitely.
 pub(super) fn made_at(key: &[u8], value: &[u8]) -> Option<TxClock> {
     match IndexEntry::of_stored(key) {
         Some(entry) => Some(entry.time),

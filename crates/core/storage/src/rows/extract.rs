@@ -6,10 +6,10 @@
 //! Heads are read before superseded versions, so a version that moves to `Past` during the copy is
 //! included at least once. See `rows/chunk.rs` for the chunk format.
 //!
-//! With [`Extract::since`], an extract is incremental. It contains only versions that were written,
-//! superseded or given a TTL extension after that timestamp, for a cohort that already has the
-//! older data. Transaction records are always included in full, because they are not written in
-//! timestamp order: another cohort may have chosen the timestamp.
+//! With [`Extract::since`], an extract is incremental, and is intended for a cohort that already
+//! has the older data. It contains only versions that were written, superseded or given a TTL
+//! extension after that timestamp. Transaction records are never filtered by time, because they are
+//! not written in timestamp order: another cohort may have chosen the timestamp.
 
 use super::chunk::{self, ChunkError, ChunkHeader, ChunkWriter, ENTRY_PREFIX};
 use super::codec::{self, DecodeError, TxOutcome, TxRecord};

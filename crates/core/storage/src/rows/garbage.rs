@@ -21,8 +21,8 @@ const SPAN_MICROS: u64 = 10_000_000;
 /// garbage are merged.
 const SPANS_MAX: usize = 256;
 
-/// Bytes of one table in one keyspace that become garbage when the horizon reaches a certain
-/// timestamp.
+/// The number of bytes, for one table in one keyspace, that become garbage when the horizon reaches
+/// a given timestamp.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Superseded {
     pub(super) keyspace: Keyspace,
@@ -152,7 +152,7 @@ impl Ledger {
 /// The space that a reclaim would free in a keyspace.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Reclaimable {
-    /// Bytes of keys and values that can no longer be read, before compression.
+    /// The uncompressed size, in bytes, of the keys and values that can no longer be read.
     pub freed: u64,
     /// Bytes that are superseded but can still be read. Newest versions do not count.
     pub kept: u64,
@@ -164,7 +164,7 @@ pub struct Reclaimable {
 /// The space used by a table's history.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct TableHistory {
-    /// Bytes that the next reclaim frees, before compression.
+    /// The uncompressed size, in bytes, of the data that the next reclaim will free.
     pub freed: u64,
     /// Bytes that are deleted or replaced, but can still be read.
     pub kept: u64,

@@ -22,7 +22,7 @@ pub struct Refill {
     keyspace: Keyspace,
     entries: Vec<(Bytes, Bytes)>,
     entries_bytes: usize,
-    /// The expiry index entries, which must be sorted first.
+    /// The expiry index entries, which must be sorted before they are loaded.
     ends: Vec<(Bytes, Bytes)>,
     ends_max: usize,
 }

@@ -16,7 +16,7 @@ pub struct Horizons {
     pub default: TxClock,
     /// Per-table horizons.
     pub tables: HashMap<TableId, TxClock>,
-    /// The tables that were ever emptied, dropped or purged.
+    /// The states of all tables that have ever been emptied, dropped or purged.
     pub states: BTreeMap<TableId, Arc<TableState>>,
 }
 

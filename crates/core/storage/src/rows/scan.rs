@@ -1,9 +1,9 @@
 //! Paginated range scans of an MVCC snapshot, one chunk at a time.
 //!
 //! Each chunk opens its own view, so that a slow reader delays neither flushes nor compactions. The
-//! chunks still form a consistent snapshot, because they all read at the same timestamp. Once
-//! `until` is closed, no more writes can commit at or before it, and the versions visible at
-//! `until` are kept as long as it is within the retention window.
+//! chunks still form a consistent snapshot, because they all read at the same timestamp, `until`.
+//! Once that timestamp is closed, no more writes can commit at or before it. The versions visible
+//! at `until` are kept for as long as `until` is within the retention window.
 
 use super::codec::{self, DecodeError};
 use super::origins::{INDEX, IndexEntry};
@@ -111,10 +111,10 @@ impl Rows {
     /// Scans from a position until the budget is used up. Calls `out` for every selected version in
     /// order, and returns where to continue, or `None` at the end.
     ///
-    /// Keys are in the given order, and the versions of a key newest first. Only large values
-    /// share the engine's memory. The last row may exceed the byte limit. A chunk may yield nothing
-    /// although more chunks follow. After an error, discard what this call passed to `out`. Fails
-    /// with [`RowsError::Gone`] if retention no longer covers `until`.
+    /// Keys are returned in the requested order, and each key's versions are returned newest first.
+    /// Only large values share the engine's memory. The last row may exceed the byte limit. A chunk
+    /// may be empty even if more chunks follow. After an error, discard everything that this call
+    /// passed to `out`. Fails with [`RowsError::Gone`] if `until` is outside the retention window.
     pub fn scan_chunk(
         &self,
         spec: &ScanSpec,
@@ -416,8 +416,8 @@ impl<'a> ScanChunk<'a> {
         Ok(None)
     }
 
-    /// The timestamp at which the table was emptied while this version was the newest of its row,
-    /// if that is at or before `at`.
+    /// If the table was emptied at or before `at`, while this version was its row's newest, returns
+    /// the timestamp of that event.
     fn emptied(&self, time: TxClock, superseded: TxClock, at: TxClock) -> Option<TxClock> {
         self.state.as_ref()?.emptied_after(time).filter(|emptied| *emptied < superseded && *emptied <= at)
     }

@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-/// The assumed size of a table that has no file of its own yet.
+/// The assumed size of a table that does not yet have its own file.
 const SMALL_TABLE_BYTES: u64 = 64 << 10;
 
 impl Rows {

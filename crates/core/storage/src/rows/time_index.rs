@@ -2,8 +2,8 @@
 //! can have. It makes the cost of scanning recent changes proportional to the number of changes
 //! rather than to the table size.
 //!
-//! The index is kept in memory only. A scan for changes since a timestamp before the store was
-//! opened reads everything.
+//! The index is kept only in memory. If a scan for changes starts at a timestamp from before the
+//! store was opened, it must read everything.
 
 use skein_model::TxClock;
 use skein_model::planted::{self, Bug};

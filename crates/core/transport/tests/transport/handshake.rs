@@ -213,7 +213,7 @@ async fn a_peer_that_lacks_a_mark_that_another_knows_hears_nothing_else() {
     let mark = |number| Mark { store: identity(1).store, number, id: 7 };
     let a = Peer::on(&network, 1).await;
     *a.notes.last_mark.lock().unwrap() = Some(mark(3));
-    // The connector sends the listener's mark in the last greeting.
+    // The connecting end includes the listening end's mark in the final greeting.
     let mut io = dial(&network, a.addr()).await;
     io.write_all(&Greeting::Hello(hello()).encode()).await.unwrap();
     let Greeting::Hello(said) = hear(&mut io).await else { panic!("a hello") };
@@ -223,7 +223,7 @@ async fn a_peer_that_lacks_a_mark_that_another_knows_hears_nothing_else() {
     io.read_to_end(&mut rest).await.unwrap();
     assert!(String::from_utf8_lossy(&rest).contains("an older copy"), "{}", rest.escape_ascii());
     assert_eq!(a.notes.events(), []);
-    // The listener sends the connector's mark in its hello.
+    // The listening end's hello includes the connecting end's mark.
     let b = Peer::on(&network, 2).await;
     *b.notes.known_marks.lock().unwrap() = vec![(a.host, mark(4))];
     a.knows(&b);
@@ -308,7 +308,7 @@ async fn a_peer_that_breaks_the_rules_loses_its_connection_and_nobody_else_does(
             Frame::Request { id: 1, total: 0, service: NEVER, millis: 1000, chunk: b"" },
             Frame::Request { id: 1, total: 0, service: NEVER, millis: 1000, chunk: b"" },
         ],
-        // An ordered message that is too long, in parts.
+        // An oversized ordered message, split into parts.
         vec![Frame::Ordered { more: true, chunk: &[0; 32 << 10] }; 33],
         // `Retire` in the middle of a message.
         vec![Frame::Ordered { more: true, chunk }, Frame::Retire],

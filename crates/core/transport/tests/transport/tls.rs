@@ -78,8 +78,8 @@ async fn a_certificate_has_to_name_the_host_that_shows_it() {
     let wrong = with(options(&network, 1), tls(&ca, &ca, 9));
     let error = Transport::start(wrong, Arc::new(Recorder(notes))).await.err();
     assert!(matches!(error, Some(StartError::Tls(_))), "{error:?}");
-    // Other peers detect a process that skips this check: it claims to be host 1 and has the
-    // certificate of host 9.
+    // Other peers detect a process that skips this check. Here, the process claims to be host 1 but
+    // presents host 9's certificate.
     let b = Peer::start(with(options(&network, 2), tls(&ca, &ca, 2))).await;
     let liar = make_peer(&ca, HostId(9), &[]).unwrap();
     let mut io = connect_tls(&network, &ca, &liar, b.addr()).await;

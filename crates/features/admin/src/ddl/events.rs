@@ -31,7 +31,7 @@ impl Tables {
         })
     }
 
-    /// Closes a table for reads and writes, and removes its name from the schema.
+    /// Closes a table to reads and writes, and removes its name from the schema.
     pub fn drop_table(
         &self,
         table: TableId,

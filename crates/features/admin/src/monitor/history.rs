@@ -14,7 +14,7 @@ const HOUR_POINTS: usize = 360;
 const DAY_POINTS: usize = 720;
 /// Per-cohort series are kept only for cohorts with an index below this limit.
 const COHORTS_MAX: usize = 32;
-/// The prefix of a cohort's series name. A dot and the cohort's index follow.
+/// The prefix of a cohort's series name, which is followed by a dot and the cohort's index.
 pub(crate) const COHORT: &str = "cohort";
 
 type Selects = fn(&Sample) -> bool;

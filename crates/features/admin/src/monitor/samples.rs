@@ -1,5 +1,6 @@
 //! Parses the Prometheus text format of `/metrics` into numeric samples. The registry offers no
-//! other way to read them, and this way statistics and series cannot disagree with `/metrics`.
+//! other way to read the values. Parsing the text also guarantees that statistics and series agree
+//! with `/metrics`.
 
 use serde_json::{Map, Value};
 use std::collections::BTreeMap;

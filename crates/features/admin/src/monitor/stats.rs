@@ -1,4 +1,4 @@
-//! `GET /admin/stats`: the metrics as JSON by category, hot rows and slow requests.
+//! `GET /admin/stats`: metrics (grouped by category), hot rows and slow requests, as JSON.
 
 use super::external::ExternalStats;
 use super::{ask_some, chosen, estimate};

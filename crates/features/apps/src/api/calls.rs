@@ -1,4 +1,5 @@
-//! The HTTP endpoints for calling handlers, sending events, and fetching the replies of their runs.
+//! The HTTP endpoints for calling handlers, sending events, and fetching replies from the resulting
+//! runs.
 
 use super::permissions;
 use crate::{CallMode, CallRequest, Called, Due, RunId, parse_delay};
@@ -156,9 +157,9 @@ fn accepted(app: &str, run: RunId) -> http::Response<skein_server::http::body::B
     response
 }
 
-/// Returns 204 if there are no replies, and a single reply unchanged. Multiple replies are
-/// concatenated if they are bytes of one content type, and otherwise form a JSON array. A client
-/// that accepts NDJSON always gets one line per reply.
+/// Returns 204 if there are no replies. A single reply is returned unchanged. Multiple replies are
+/// concatenated if they are all bytes with the same content type; otherwise they are returned as a
+/// JSON array. A client that accepts NDJSON always gets one line per reply.
 fn gathered(view: &View<'_>, mut replies: Vec<Value>, headers: &RequestHeaders<'_>) -> HttpResult {
     let as_json = |reply: &Value| match &reply.content_type {
         ContentType::Json => reply.bytes.to_vec(),
@@ -198,7 +199,7 @@ fn gathered(view: &View<'_>, mut replies: Vec<Value>, headers: &RequestHeaders<'
         }
     };
     let mut response = whole("", "");
-    // The call has taken effect, so it must not be rejected for lack of memory now.
+    // The call has already taken effect, so it is too late to reject it for lack of memory.
     put_value(&mut response, counted(view.config().memory, value.clone()).unwrap_or(value));
     response.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
     Ok(response)

@@ -1,4 +1,4 @@
-//! Authorization for the app runtime. Each function checks the user's current permissions.
+//! Authorisation for the app runtime. Each function checks the user's current permissions.
 
 use crate::{AppDocument, Apps, CallMode, CallRequest, Called, RunId, Upload};
 use skein_model::Value;

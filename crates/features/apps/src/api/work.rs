@@ -13,7 +13,7 @@ use skein_server::http::request_body::{BodyLimit, RequestBody, read_body};
 use skein_server::http::value::put_value;
 use std::time::Duration;
 
-/// How long a request waits for a call.
+/// How long a worker's long-poll request waits for a call to arrive.
 const WAIT: Duration = Duration::from_secs(30);
 
 pub(super) async fn work(

@@ -149,7 +149,7 @@ fn add_source(handler: &mut Handler, source: &str) -> Result<(), String> {
     Ok(())
 }
 
-/// The handler's triggers other than calls, in manifest syntax.
+/// The handler's triggers in manifest syntax, excluding direct calls.
 pub(crate) fn sources(handler: &Handler) -> Vec<String> {
     let batch = handler.batch.map(|size| format!(" batch {size}")).unwrap_or_default();
     let tables = handler.tables.iter().map(|table| format!("table {table}{batch}"));
@@ -196,8 +196,8 @@ pub(crate) fn addressed(state: &AppState, app: &Arc<App>, name: &str) -> Vec<Lis
     }
 }
 
-/// The recipients of an event that an app emits: all subscribed handlers, and the app's handler of
-/// that name unless it subscribes to something else.
+/// The recipients of an event that an app emits: all subscribed handlers, plus the app's own
+/// handler with the same name as the event, unless that handler subscribes to something else.
 pub(crate) fn listeners(state: &AppState, emitter: &App, name: &str) -> Vec<Listener> {
     let (event, mut found) = (format!("{}@{name}", emitter.name), Vec::new());
     for app in state.apps.values() {

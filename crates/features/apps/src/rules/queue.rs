@@ -24,8 +24,8 @@ pub(crate) enum Handled {
     Gone,
     /// The event's lane is paused until this wall-clock time.
     Later(TxClock),
-    /// The event is due by the cohort's clock, but not by the wall clock. Its lane continues
-    /// without it.
+    /// The event is due according to the cohort's clock, but not according to the wall clock. Its
+    /// lane continues without it.
     NotDue,
 }
 
@@ -71,7 +71,7 @@ impl Queue {
         self.unread.filter(|unread| unread.due <= now && self.has_room())
     }
 
-    /// Records that an event that was not yet due has moved to another key.
+    /// Records that an event has moved to another key before becoming due.
     pub(crate) fn moved(&mut self, key: EventKey) {
         if !self.early.remove(&key) && self.unread.is_some_and(|unread| unread <= key) {
             self.unread_count = self.unread_count.saturating_sub(1);

@@ -112,8 +112,8 @@ pub(crate) struct Event {
     pub(crate) depth: u8,
     /// The number of failed attempts since the event last made progress.
     pub(crate) attempts: u8,
-    /// The earliest time to run: the due time in the key for a delayed event, or the end of the
-    /// backoff after a failed attempt.
+    /// The earliest time at which the event may run. For a delayed event, this is the due time in
+    /// its key; after a failed attempt, it is the end of the backoff.
     pub(crate) not_before: TxClock,
     /// The error from the last attempt.
     pub(crate) error: String,
@@ -127,8 +127,8 @@ pub(crate) struct Event {
 /// The progress of a workflow.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct FlowState {
-    /// The app version that the workflow started with, excluding other handlers. The catalog may no
-    /// longer contain this version.
+    /// The app version that the workflow started with, stripped of all other handlers. The catalog
+    /// may no longer contain this version.
     pub(crate) version: Option<Arc<AppVersion>>,
     /// The name of each finished step, and the response given to the worker.
     pub(crate) steps: Vec<(String, Bytes)>,
@@ -276,7 +276,8 @@ pub(crate) struct RunPlace {
     pub(crate) ends: TxClock,
     /// The maximum number of events in the run.
     pub(crate) limit: u32,
-    /// The 1-based sibling positions of the event's ancestors, followed by its own.
+    /// The position of each of the event's ancestors among its siblings, followed by the event's
+    /// own position. Positions start at 1.
     pub(crate) path: Vec<u32>,
     /// Whether a client or workflow can query the run's outcome.
     pub(crate) has_caller: bool,
@@ -294,8 +295,8 @@ pub(crate) struct RunHead {
     pub(crate) user: String,
     /// Distinguishes a retry from a different call with the same transaction ID.
     pub(crate) fingerprint: u64,
-    /// The run's expiry time, by the clock of the peer that started it. Distinguishes the run from
-    /// a later run with the same ID. Zero once the run has expired.
+    /// The run's expiry time, according to the clock of the peer that started it. Distinguishes the
+    /// run from a later run with the same ID. Zero once the run has expired.
     pub(crate) ends: u64,
     /// The reason that the run was stopped. If set, the remaining events are dropped.
     pub(crate) stopped: Option<String>,

@@ -63,7 +63,7 @@ impl Stranded {
         keys.iter().for_each(|key| self.see(*key, wall, now));
         self.unsearched = keys.last().map(|last| {
             let next = EventKey { id: last.id.saturating_add(1), ..*last };
-            // Events that are due by now are not stranded.
+            // Events that are already due are not stranded.
             next.max(EventKey { due: wall, ..EventKey::first_of(last.queue) })
         });
     }
@@ -74,8 +74,8 @@ impl Stranded {
         entry.map(|entry| self.found.remove(&entry));
     }
 
-    /// Returns the next step that is due. `written` is the cohort's timestamp, up to which events
-    /// without a delay are runnable.
+    /// Returns the next step that is due. `written` is the cohort's timestamp; events without a
+    /// delay can run if they are due at or before that timestamp.
     pub(crate) fn step(&mut self, written: TxClock, now: Instant) -> Option<Step> {
         if self.found.is_empty() && std::mem::take(&mut self.has_overflowed) {
             self.search_from(EventKey::default());

@@ -21,7 +21,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-/// The delay before retrying to settle a change, or before settling a change made by another peer.
+/// The delay before another attempt to settle a change, or before settling a change made by another
+/// peer.
 const SETTLE_AFTER: Duration = Duration::from_millis(200);
 
 /// The content of a deployment.
@@ -110,7 +111,7 @@ impl Apps {
                 self.delete_code(code.iter()).await;
             }
             let app = app?;
-            // Reuse the worker that validated the code for the first call.
+            // Keep the worker that validated the code, so that the first call can reuse it.
             if let Some(worker) = worker
                 .filter(|_| app.version.code == code && app.version.manifest.limits == AppLimits::default())
             {
@@ -300,7 +301,7 @@ impl Apps {
     }
 }
 
-/// Builds the error for a change that has been made, but that this peer cannot confirm to have
+/// Builds the error returned when a change has been made but this peer cannot confirm that it has
 /// taken effect everywhere.
 fn unconfirmed(error: impl std::fmt::Display) -> AppError {
     AppError::Unknown(format!("the app has changed, but its triggers may not be active yet: {error}"))

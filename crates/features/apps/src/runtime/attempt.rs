@@ -454,8 +454,8 @@ impl<'a> Attempt<'a> {
             }
         };
         self.scope.home.get_or_insert_with(|| row_hash(row.0, &row.1));
-        // This write replaces any earlier write to the row in the same commit. If it is meant to
-        // keep the row's TTL, it must therefore take the TTL from that earlier write.
+        // This write replaces any earlier write to the row in the same commit, so a request to keep
+        // the row's TTL must use the TTL from that earlier write.
         let ttl = match self.draft.writes.get(&row).or(self.earlier.writes.get(&row)).filter(|_| ttl.keeps) {
             Some(RowOp { op: WriteOp::Delete, .. }) => TtlRule { keeps: false, ..ttl },
             Some(earlier) => TtlRule { ttl: earlier.ttl, keeps: earlier.keeps_ttl },

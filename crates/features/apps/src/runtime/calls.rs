@@ -1,4 +1,4 @@
-//! Executes calls, with per-key serialization and group commit, and accepts the events that clients
+//! Executes calls, with per-key serialisation and group commit, and accepts the events that clients
 //! send.
 //!
 //! Calls with the same key are serialised on the leader for that row. Calls that are queued
@@ -28,7 +28,8 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 
-/// Time, row and byte limits after which no more calls are added to a shared commit.
+/// The time, row and byte limits for a shared commit. No more calls are added once a limit is
+/// reached.
 const SHARED_WITHIN: Duration = Duration::from_millis(5);
 const SHARED_ROWS_MAX: usize = 1000;
 const SHARED_BYTES_MAX: usize = 1 << 20;
@@ -46,7 +47,7 @@ pub enum CallMode {
     Now,
     /// As an event.
     Queued {
-        /// `None` to run it as soon as possible.
+        /// When the event is due, or `None` to run it as soon as possible.
         due: Option<Due>,
         /// Whether the handler's replies are stored for later retrieval.
         has_record: bool,
@@ -362,7 +363,7 @@ impl Apps {
             }
             let Some(deadline) = waiting.front().map(|it| it.deadline) else { return };
             // Take the snapshot after the calls have arrived, so that it includes every write that
-            // committed before they were made.
+            // committed before the calls were made.
             let snapshot = if wants_snapshot { self.snapshot(deadline).await } else { None };
             let mut turn = self.take_turn(&mut waiting, snapshot).await;
             let calls = std::mem::take(&mut turn.calls);

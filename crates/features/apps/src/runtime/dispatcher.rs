@@ -22,7 +22,8 @@ use tokio::time::{Instant, sleep};
 
 /// How often a peer with apps checks which slices it leads.
 const LOOK: Duration = Duration::from_millis(100);
-/// The maximum time that a dispatcher sleeps, because the clock may jump in the meantime.
+/// The maximum time that a dispatcher sleeps. The limit is needed because the clock may jump during
+/// the sleep.
 const SLEEP_MAX: Duration = Duration::from_millis(500);
 /// The number of keys fetched per read.
 const KEYS_AT_ONCE: usize = 2048;
@@ -122,8 +123,9 @@ fn event_keys(rows: &[ScanRow]) -> Vec<EventKey> {
 }
 
 impl Dispatcher {
-    /// Runs until the dispatcher may have missed an event or the wall clock is set back. The
-    /// replacement dispatcher starts without stale timers, and searches for stranded events.
+    /// Runs the dispatcher, stopping if it may have missed an event or if the wall clock is set
+    /// back. The replacement dispatcher starts without stale timers, and searches for stranded
+    /// events.
     async fn run(mut self, mut arrivals: EventArrivals) -> Result<(), RequestError> {
         let (mut from, mut latest) = (EventKey::default(), self.apps.now());
         while let Some(first) = self.keys(from, None, 1).await?.pop() {

@@ -79,8 +79,8 @@ impl Draft {
         self.emits.clear();
     }
 
-    /// Whether a trigger or index would miss one of this transaction's writes if it shared a commit
-    /// with `next`.
+    /// Whether sharing a commit with `next` would hide one of this transaction's writes from a
+    /// trigger or index.
     pub(super) fn is_hidden_by(&self, next: &Draft, state: &CatalogState) -> bool {
         next.writes.keys().any(|row @ (table, _)| {
             let mut indexes = state.schema.indexes(*table).map(|(_, index)| index);
@@ -162,9 +162,9 @@ impl Apps {
         (self.0.cell.random_u64() as u32) << 16 | hash & 0xffff
     }
 
-    /// The operations that create events. `parent` is their parent's position in the run, with the
-    /// number of events that it has already emitted. Events without a key go to the cohort of
-    /// `home`.
+    /// Returns the operations that create events. `parent` holds their parent's position in the run
+    /// and the number of events that the parent has already emitted. Events without a key go to the
+    /// cohort of `home`.
     pub(super) fn event_ops(
         &self,
         emits: Vec<Emitted>,

@@ -170,8 +170,9 @@ impl Apps {
         EventKey { due: later(now, delay), id: self.0.cell.random_u64(), since: now, ..old }
     }
 
-    /// Makes a [stranded](crate::rules::stranded) event due now, or replaces a tick with the next
-    /// tick by the current clock. Returns false if the step must be retried.
+    /// Makes a [stranded](crate::rules::stranded) event due now. A stranded tick is instead
+    /// replaced with the next tick according to the current clock. Returns false if the step must
+    /// be retried.
     pub(super) async fn release(&self, key: EventKey, written: TxClock) -> Result<bool, AppError> {
         let Some(stored) = self.read_event(key, written).await? else { return Ok(true) };
         let (now, owner) = (self.now(), self.owner(key.queue).await?);
@@ -323,8 +324,8 @@ impl Apps {
         let error = match ran.await {
             Ok(Ok(handled)) => return Ok(handled),
             Ok(Err(pool)) => {
-                // Drop the event while waiting for a worker and read it again afterwards, so that
-                // waiting events use no memory.
+                // Release the in-memory copy of the event while waiting for a worker, and read it
+                // again afterwards, so that waiting events use no memory.
                 let name = stored.key;
                 drop(stored);
                 carried.has_waited = true;
@@ -615,7 +616,8 @@ impl Apps {
         ops
     }
 
-    /// The operations that move delayed events to a separate run, so that no caller waits for them.
+    /// Builds the operations that move delayed events to a separate run, so that no caller waits
+    /// for those events.
     pub(super) fn detach_delayed(
         &self,
         app: &App,

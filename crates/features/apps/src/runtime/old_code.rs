@@ -13,8 +13,8 @@ use skein_model::{RowOp, WriteOp};
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-/// The interval between passes. It is far longer than a deployment takes to be recorded in the
-/// catalog, or a workflow takes to commit its first step.
+/// The interval between passes. It is far longer than the time needed to record a deployment in the
+/// catalog or to commit a workflow's first step.
 const PERIOD: Duration = Duration::from_secs(30 * 60);
 
 /// The `delete-old-code` job.

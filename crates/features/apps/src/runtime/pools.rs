@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep, timeout};
 const IDLE_MAX: Duration = Duration::from_secs(60);
 /// How often a pool is cleaned up and its external workers are announced.
 const ROUND: Duration = Duration::from_secs(1);
-/// How long a peer's announcement that it has external workers remains valid.
+/// How long a peer's announcement of its external workers remains valid.
 const ANNOUNCED_FOR: Duration = Duration::from_secs(3);
 /// The retry delay after a worker fails to start.
 const LAUNCH_PAUSE: Duration = Duration::from_millis(200);
@@ -28,8 +28,8 @@ type PoolName = (String, Option<u64>);
 #[derive(Default)]
 pub(super) struct Pools {
     pools: Mutex<BTreeMap<PoolName, Arc<Pool>>>,
-    /// When each peer last announced workers for an app, and whether this peer is borrowing from
-    /// it.
+    /// When each remote peer last announced workers for an app, and whether the local peer is
+    /// borrowing from that peer.
     lenders: Mutex<BTreeMap<(String, HostId), (Instant, bool)>>,
 }
 

@@ -83,7 +83,7 @@ impl Apps {
         read.value.as_ref().map(RunHead::decode).transpose()
     }
 
-    /// Fails unless the run exists, and belongs to the app and the user.
+    /// Checks that the run exists and belongs to the given app and user.
     async fn check_owner(&self, app: &str, run: RunId, user: Option<&str>) -> Result<(), AppError> {
         match self.head(run).await? {
             Some(head) if head.app == app && user.is_none_or(|user| head.user == user) => Ok(()),

@@ -83,7 +83,8 @@ impl Activity {
 
 pub(super) struct HandlerStats {
     running: AtomicU64,
-    /// The start of the current window, followed by the current and the previous window.
+    /// A tuple of the current window's start time, its activity, and the previous window's
+    /// activity.
     windows: Mutex<(Instant, Activity, Activity)>,
     done: Counter,
     failed: Counter,

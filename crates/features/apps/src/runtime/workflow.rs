@@ -261,8 +261,9 @@ impl Apps {
         Err(Stop::Again)
     }
 
-    /// Waits briefly for the run that a workflow has called, and commits its replies. If the run is
-    /// still in progress, the workflow sleeps for a quarter of the time that it has already waited.
+    /// Waits briefly for the run started by a workflow's call, and commits that run's replies. If
+    /// the run is still in progress, the workflow sleeps for a quarter of the time that it has
+    /// already waited.
     pub(super) async fn await_callee(&self, owner: &Owner, mut stored: StoredEvent) -> Result<Handled, Stop> {
         let Some((run, name, since)) = stored.event.flow.awaits.clone() else { return Err(Stop::Again) };
         let waited = between(since, self.now());

@@ -38,7 +38,7 @@ pub(crate) struct PendingAttempts(Arc<Mutex<Inboxes>>);
 type Inboxes = BTreeMap<(Arc<str>, CallId), Inbox>;
 
 impl PendingAttempts {
-    /// Offers a worker to a pool, and waits for its call.
+    /// Offers a worker to a pool, and waits for a call to be assigned to that worker.
     pub(crate) async fn offer(
         &self,
         pool: &Arc<Pool>,

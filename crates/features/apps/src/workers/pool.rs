@@ -58,7 +58,7 @@ struct Member {
 struct Counts {
     /// The number of workers on this peer, whether idle or busy.
     workers: AtomicUsize,
-    /// Whether the pool cannot grow, so that waiters need not request another worker.
+    /// Whether the pool is full, in which case waiters need not request another worker.
     is_full: AtomicBool,
     /// Whether an external worker has polled since this flag was last reset.
     was_offered: AtomicBool,
@@ -178,7 +178,7 @@ impl Pool {
         state.waiting[..Waiter::Peer as usize].iter().flatten().any(|waiter| !waiter.is_closed())
     }
 
-    /// Fails all waiters with the reason that no worker can be started.
+    /// Fails all waiters with an error explaining why no worker can be started.
     pub(crate) fn fail(&self, why: &str) {
         let waiting = std::mem::take(&mut locked(&self.state).waiting);
         waiting.into_iter().flatten().for_each(|waiter| drop(waiter.send(Err(why.to_owned()))));
@@ -203,8 +203,8 @@ impl Pool {
     }
 }
 
-/// Exclusive use of a worker. Dropping the lease returns the worker to the pool, or terminates it
-/// if a call is in progress.
+/// Exclusive use of a worker. Dropping the lease returns the worker to the pool, unless a call is
+/// in progress, in which case the worker is terminated.
 pub(crate) struct Lease {
     pool: Arc<Pool>,
     member: Option<Member>,

@@ -224,8 +224,8 @@ impl<'a> Differences<'a> {
         Ok(())
     }
 
-    /// Restores a row's true remaining TTL, if its expiry was set before the clock jumped. `old` is
-    /// the row's version at the wall clock's time.
+    /// Restores a row's true remaining TTL if its expiry was set before the clock jumped. `old` is
+    /// the row's version as of the current wall-clock time.
     async fn repair_ttl(&mut self, old: ScanRow, present: ScanRow) -> HttpResult<()> {
         let (Some(stored), Some(Some(ttl))) =
             (old.info.absolute_ttl(old.time), self.restored_ttl(&old, false))
@@ -260,7 +260,7 @@ impl<'a> Differences<'a> {
         self.push(RowOp { ttl: Some(ttl), expect: vec![expect], ..op }).await
     }
 
-    /// The TTL to give a restored version. `None` if the version has expired by now.
+    /// The TTL to give a restored version, or `None` if the version has already expired.
     fn restored_ttl(&self, old: &ScanRow, is_in_use: bool) -> Option<Option<Ttl>> {
         let Some(ttl) = old.info.absolute_ttl(old.time) else { return Some(None) };
         // A value written before the clock jumped ahead keeps its remaining wall-clock TTL.

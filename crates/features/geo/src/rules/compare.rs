@@ -21,7 +21,7 @@ pub(crate) const SPAN_ROWS: usize = 100_000;
 /// A request that a check or a listing sends to another cell.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum CheckQuestion {
-    /// Asks for the reason, if any, that the range at this index cannot currently be compared.
+    /// Asks what, if anything, currently prevents the range at this index from being compared.
     Obstacle(usize),
     /// Requests a span's per-bucket checksums, unless the checksum of the whole span matches `sum`.
     Sums { span: SpanWanted, sum: u64 },
@@ -322,9 +322,9 @@ impl BothMarks {
 }
 
 /// Given two cells with the watermarks `ahead` and `behind`, returns the timestamp after which the
-/// first may have deletions that the second has not received. A row that is missing from the first
-/// cell can be considered lost, rather than deleted, only if that cell still has all tombstones
-/// after this timestamp.
+/// first may have deletions that the second has not received. If a row is missing from the first
+/// cell, it may have been either lost or deleted. It can be considered lost only if that cell still
+/// has all tombstones after this timestamp.
 pub(crate) fn unsent_after(ahead: &Watermarks, behind: &Watermarks) -> Option<TxClock> {
     ahead.0.iter().filter(|(site, time)| behind.of(**site) < **time).map(|(site, _)| behind.of(*site)).min()
 }

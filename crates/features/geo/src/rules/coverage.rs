@@ -109,8 +109,8 @@ impl Coverage {
         self.marks.cover(origin) && !self.gaps_of(origin.site).contain(origin.time)
     }
 
-    /// Whether another cell holds writes that the originating site lost in a rollback, and that
-    /// this cell's watermarks have therefore skipped. `seen` is the other cell's view of each
+    /// Whether another cell holds writes that this cell's watermarks have skipped because the
+    /// originating site lost those writes in a rollback. `seen` is the other cell's view of each
     /// site's history.
     pub(crate) fn has_skipped(&self, theirs: &Coverage, seen: &BTreeMap<SiteId, SeenHistory>) -> bool {
         seen.iter().any(|(site, seen)| {

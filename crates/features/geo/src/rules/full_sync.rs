@@ -15,8 +15,8 @@ use skein_catalog::geo::watermarks::Watermarks;
 use skein_model::planted::{self, Bug};
 use skein_model::{Origin, SiteId, TableId, Ttl, TxClock};
 
-/// A full sync that would delete more than this many rows without finding tombstones for them
-/// always needs an operator's approval.
+/// A full sync always needs an operator's approval to delete more than this many rows for which it
+/// found no tombstones.
 const DELETIONS_MAX: u64 = 1_000;
 /// A full sync may delete up to this many rows without approval, however small the table is.
 const DELETIONS_MIN: u64 = 10;
@@ -53,10 +53,11 @@ pub(crate) struct RangeSync {
     /// The [cleaning](skein_catalog::geo::group::GeoRange::cleaning) (removal of divergent writes)
     /// that this full sync performs.
     pub(crate) cleans: Option<u64>,
-    /// Whether the sync only looks for deletions that this cell has missed. This can happen in two
-    /// ways after a cell has been beyond retention. An old write may reach a cell that has purged a
-    /// later tombstone, while a third cell still has the tombstone. Or the write may be superseded
-    /// in the other cell by a deletion that the full sync from that cell no longer included.
+    /// Whether the sync only looks for deletions that this cell has missed. After a cell has been
+    /// beyond retention, a deletion can be missed in two ways. First, an old write may reach a cell
+    /// that has purged a later tombstone, while a third cell still has that tombstone. Second, the
+    /// other cell may have superseded the write with a deletion that was no longer included in the
+    /// full sync from that cell.
     pub(crate) is_anti_entropy: bool,
     /// Whether this anti-entropy pass also recovers rows that this cell lost in a rollback.
     pub(crate) recovers: bool,
@@ -112,8 +113,8 @@ impl RangeSync {
                 && it.origin.time <= tombstones.own
                 && self.cleans.is_none()
         };
-        // Infer a remote deletion only once the other cell has its initial copy. Before that, it
-        // may be missing rows that it lost while it was not in the group.
+        // Infer a remote deletion only once the other cell has its initial copy. Until then, that
+        // cell may be missing rows that it lost while outside the group.
         let is_deleted_there = |it: RowHead| {
             is_gone(it, theirs)
                 && self.coverage.covers(it.origin)

@@ -31,8 +31,9 @@ impl IntervalBuilder {
     /// that version.
     ///
     /// The versions of a transaction share an origin timestamp. Versions that another link
-    /// delivered here share a local timestamp, and omit any that were overwritten within that
-    /// interval. An interval therefore ends only where both timestamps change.
+    /// delivered to this cell in one interval share a local timestamp, and that interval omits any
+    /// versions that were overwritten within it. An interval therefore ends only where both
+    /// timestamps change.
     pub(crate) fn advance(&mut self, origin: TxClock, local: TxClock) -> bool {
         let (last_origin, last_local) = self.last;
         if origin != last_origin && local != last_local {

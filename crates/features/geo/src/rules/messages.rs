@@ -56,8 +56,8 @@ pub trait Links: Send + Sync {
     }
 }
 
-/// Whether a response indicates that the peer could not serve the request. Retrying on another peer
-/// may succeed.
+/// Whether a response indicates that the peer could not serve the request, in which case retrying
+/// on another peer may succeed.
 pub fn is_refusal(answer: &[u8]) -> bool {
     const BYTES_MAX: usize = 4 << 10;
     answer.len() <= BYTES_MAX && matches!(unpack::<Result<LinkReply, String>>(answer, BYTES_MAX), Ok(Err(_)))

@@ -40,7 +40,8 @@ const SPAN_SLACK: usize = 25_000;
 const BATCH_ROWS: usize = 1_000;
 /// The number of explicitly requested rows that are read concurrently.
 const KEYS_AT_ONCE: usize = 8;
-/// The number of attempts, each with new cuts, before a step gives up, and the pause between them.
+/// The maximum number of attempts per step, and the pause between attempts. Each attempt uses new
+/// cuts.
 const ATTEMPTS: u32 = 4;
 const PAUSE: Duration = Duration::from_millis(100);
 /// The timeout for a request to the other cell.
@@ -600,8 +601,9 @@ impl Comparison<'_> {
     async fn settle(&mut self, suspects: &[SuspectRow]) -> Result<usize, GeoError> {
         let mut needed = Vec::new();
         for (at, row) in suspects.iter().enumerate() {
-            // Fetch the remote version if a repair needs it, or if the row seems to be absent
-            // there. The other cell may have a tombstone, which the checksums do not include.
+            // Fetch the remote version if a repair needs it, or if the row seems to be missing from
+            // the other cell. That cell may have a tombstone, and the checksums do not cover
+            // tombstones.
             if let RowVerdict::Differs(kind) = self.marks.judge(row.own, row.theirs)
                 && (row.theirs.is_none() || (self.repairs && kind.is_repaired_here()))
             {
@@ -662,8 +664,8 @@ impl Comparison<'_> {
         Ok(())
     }
 
-    /// Fails if a row may be missing because one cell purged its tombstone before the other cell
-    /// received it. That case is resolved by a full sync.
+    /// Fails if a row's absence could be explained by one cell purging the row's tombstone before
+    /// the other cell received it. That case is resolved by a full sync.
     async fn rule_out_deletions(&mut self, differences: &[RowDifference]) -> Result<(), GeoError> {
         let has = |kind| differences.iter().any(|it| it.kind == kind);
         let behind =

@@ -74,8 +74,8 @@ impl Geo {
         Ok(CopiesPlan { group: group.clone(), rows, wanted })
     }
 
-    /// Waits until the planned cells have committed the transaction with this local timestamp,
-    /// until it turns out to be a divergent write, or until the deadline.
+    /// Waits for the planned cells to commit the transaction that has the given local timestamp.
+    /// Stops waiting if the transaction turns out to be a divergent write or the deadline passes.
     pub fn await_copies<'a>(
         &'a self,
         plan: &'a CopiesPlan,
@@ -273,9 +273,9 @@ impl Geo {
         Ok(Some(self.home().origin(read.info.origin, read.time)))
     }
 
-    /// The replication lag for a row: this cell has all writes from the row's writers that are at
-    /// least this old. `None` if the row is in no group, or if nothing has arrived from some writer
-    /// yet.
+    /// The replication lag for a row. Every write older than this lag has arrived from the row's
+    /// writers. Returns `None` if the row is not in a group, or if there is a writer from which
+    /// nothing has arrived yet.
     pub fn lag_of<'a>(
         &'a self,
         table: TableId,

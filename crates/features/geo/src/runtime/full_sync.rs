@@ -102,8 +102,8 @@ impl GeoLink<'_> {
         let mut full_sync = match progress_row.value.take().filter(is_current) {
             Some(full_sync) if full_sync.site == state.site => full_sync,
             other
-                // A link that removes divergent writes does not wait for the existing sync. If that
-                // sync is from a former writer, it would never resume.
+                // A link that removes divergent writes does not wait for the existing sync, because
+                // a sync from a former writer would never resume.
                 if other.as_ref().is_some_and(|it| !is_cleaner && !self.run.is_silent(it.site))
                     || !(is_needed || is_anti_entropy_due) =>
             {

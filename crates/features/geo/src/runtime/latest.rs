@@ -43,8 +43,8 @@ impl Geo {
         }
         let rank = |it: &Copied| (it.origin, it.value.is_none());
         let mut newest = valid().filter_map(|(version, _)| version.clone()).max_by_key(rank);
-        // If a cell applied a write but lacks the row, the row was deleted, unless the cell should
-        // still have the tombstone.
+        // If a cell applied a write but no longer has the row, treat the row as deleted, unless a
+        // deletion would have left a tombstone that the cell would still retain.
         for (cell, found) in names.iter().zip(&mut found) {
             if let (Ok((version, coverage)), Some(Copied { origin, .. })) = (&*found, &newest)
                 && version.as_ref().is_none_or(|it| it.value.is_none() && it.origin < *origin)

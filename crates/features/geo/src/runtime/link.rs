@@ -41,7 +41,8 @@ pub(super) struct GeoLink<'a> {
 struct LinkMemory {
     /// Whether the last round left work to do.
     is_busy: bool,
-    /// The positions of the ranges that need a full sync, as found by applying an interval.
+    /// The positions of the ranges that were found to need a full sync while an interval was being
+    /// applied.
     beyond_retention: BTreeSet<usize>,
 }
 
@@ -386,8 +387,8 @@ impl GeoLink<'_> {
         Ok(RowOp { expect: vec![if is_own { Expect::Live } else { Expect::Precedes(rules) }], ..op })
     }
 
-    /// Counts the applied rows, then throttles to respect the group's rate limit and, if the link
-    /// is behind, to leave capacity for this cell's own writers.
+    /// Counts the applied rows, then throttles to respect the group's rate limit. A link that is
+    /// behind also throttles to leave capacity for this cell's own writers.
     pub(super) async fn pace(&self, group: &GeoGroup, rows: usize, bytes: usize, is_behind: bool) {
         self.run.with(self.source, |it| it.rows += rows as u64);
         counter!("skein_group_rows_applied_total", "group" => group.name.clone(), "from" => self.source.to_owned())

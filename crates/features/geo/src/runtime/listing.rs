@@ -77,8 +77,8 @@ impl Geo {
     }
 
     /// Reapplies or drops a page of unresolved divergent writes. Reapplying commits each row's
-    /// latest divergent write as an ordinary write, together with the note that resolves it, so it
-    /// happens only once.
+    /// latest divergent write as an ordinary write. The resolution note is committed in the same
+    /// transaction, so each write is reapplied only once.
     pub fn decide_divergent_writes<'a>(
         &'a self,
         name: &'a str,
@@ -148,8 +148,8 @@ impl Geo {
     /// Commits the values of divergent writes as new writes. The chunks of a large value are
     /// available from any cell that replaced the value.
     ///
-    /// Each operation is paired with its row's position in `decided`. A row that an index rejects
-    /// is marked there and skipped.
+    /// Each operation is paired with its row's position in `decided`. If an index rejects a row,
+    /// the row is marked in `decided` and skipped.
     async fn commit_divergent_writes(
         &self,
         group: &GeoGroup,

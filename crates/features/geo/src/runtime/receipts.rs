@@ -9,8 +9,8 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-/// The maximum number of concurrent requests to one cell. With only one, a write would wait for two
-/// round trips.
+/// The maximum number of concurrent requests to one cell. With a limit of one, a write would have
+/// to wait for two round trips.
 const ASKING_MAX: usize = 8;
 /// The minimum time between two requests.
 const ASK_EVERY: Duration = Duration::from_millis(15);

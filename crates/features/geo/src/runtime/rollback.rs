@@ -165,8 +165,8 @@ impl Geo {
         Ok(())
     }
 
-    /// Adds the downtime since the last heartbeat to `own`, the local site's progress row as of the
-    /// cut, and returns that heartbeat. Writes nothing, so that a cell with a full disk can still
+    /// Adds the downtime since the last heartbeat to `own` (the local site's progress row as of the
+    /// cut), and returns that heartbeat. Writes nothing, so that a cell with a full disk can still
     /// serve its links.
     pub(super) fn add_downtime<'a>(
         &'a self,
@@ -231,7 +231,8 @@ impl Geo {
         if rollback.is_partial { self.edit_progress(group, &distrust).await } else { Ok(()) }
     }
 
-    /// Closes the gaps left by the rollback, once no other cell has any more writes in them.
+    /// Closes the gaps left by the rollback, once the other cells have no more writes to supply for
+    /// those gaps.
     pub(super) async fn end_recovery(&self, group: &GeoGroup) -> Result<(), GeoError> {
         let is_partial = group.rollback.as_ref().is_some_and(|it| it.is_partial);
         let close = |is_own, it: &mut Arrived| {
@@ -276,7 +277,7 @@ mod tests {
     use std::collections::BTreeMap;
     use std::sync::{Arc, Mutex};
 
-    /// Fake remote cells, each of which is unreachable until its only response is set.
+    /// Fake remote cells. Each is unreachable until the test sets its canned response.
     #[derive(Default)]
     struct Forger(Mutex<BTreeMap<String, Bytes>>);
 
@@ -299,7 +300,8 @@ mod tests {
         }
     }
 
-    /// Starts cell `a` of group `g`, whose cells `b` and `c` are fake. Also returns a deadline.
+    /// Starts cell `a` in group `g`. The group's other cells, `b` and `c`, are fake. Also returns a
+    /// deadline.
     async fn among_fakes() -> (tempfile::TempDir, Geo, Arc<Forger>, Instant) {
         let (dir, forger) = (tempfile::tempdir().unwrap(), Arc::new(Forger::default()));
         let options = CellOptions::new(dir.path().to_owned(), HostId(1), CellId(1));

@@ -177,7 +177,7 @@ impl GeoRun {
         });
     }
 
-    /// Whether no link is delivering a site's writes directly from that site's cell.
+    /// Returns true if no link is delivering a site's writes directly from that site's cell.
     pub(super) fn is_silent(&self, site: SiteId) -> bool {
         let is_new = self.began.elapsed() < SILENT_AFTER;
         // Count a link as active if its last request succeeded, however long ago, because it may be
@@ -451,7 +451,7 @@ impl GeoRun {
         let wall = self.cell.wall().0;
         let reached = |range: &GeoRange| group.reached(&progress.marks(range.id), source);
         let complete = group.ranges.iter().map(reached).min().filter(|time| *time != TxClock::ZERO);
-        // Measure the lag against the other cell's clock. Ignore a short time without a response,
+        // Measure the lag against the other cell's clock. Ignore brief periods without a response,
         // because requests on an idle link are long polls.
         let unheard = facts.heard.elapsed();
         let unheard = if facts.answers && unheard < SILENT_AFTER { 0 } else { unheard.as_micros() as u64 };

@@ -52,8 +52,9 @@ impl ScheduledCheck {
             let Ok(last) = self.cell.last_check(&self.group, other.cell).await else { continue };
             let due = last.map_or(0, |last| match last.differing {
                 0 => time.after(TxClock(last.ended)),
-                // After finding a difference, check again after `AGAIN` instead of following the
-                // schedule, because a repair in the other cell may have resolved it.
+                // After finding a difference, repeat the check once `AGAIN` has elapsed instead of
+                // following the schedule, because a repair in the other cell may have resolved the
+                // difference.
                 _ => last.ended.saturating_add(AGAIN.as_micros() as u64),
             });
             let outcome = if due <= self.cell.wall().0 { self.check(with).await } else { Ok(()) };

@@ -57,7 +57,7 @@ impl Geo {
 
     /// Failover: makes this cell the writer of the lost cells' ranges, optionally for one table
     /// only. First fetches the lost cells' writes from the surviving cells, all of which must
-    /// respond. Later writes of the lost cells become divergent writes.
+    /// respond. Any later writes made by the lost cells become divergent writes.
     pub fn take_over<'a>(
         &'a self,
         name: &'a str,
@@ -150,7 +150,7 @@ impl Geo {
         })
     }
 
-    /// The group, and the current state of another cell.
+    /// Returns the group, along with another cell's current state.
     async fn state_of(
         &self,
         name: &str,
@@ -211,8 +211,8 @@ impl Geo {
         group.ranges.iter().filter(is_concerned).map(result).collect()
     }
 
-    /// Rewrites the divergent versions that this cell holds as new writes, once it is the range's
-    /// writer. Local clients may have read those versions, but the other cells cannot accept them
+    /// Once this cell is the range's writer, commits the divergent versions that it holds as new
+    /// writes. Local clients may have read those versions, but the other cells cannot accept them
     /// unless they are rewritten.
     pub(super) async fn adopt_divergent_writes(
         &self,

@@ -85,7 +85,7 @@ async fn a_divergent_write_write_is_neither_confirmed_nor_said_to_have_arrived()
     }
     assert!(ams.await_copies(&plan, kept.time, soon()).await.reached);
 
-    // The cell's writes are valid again once it is the range's writer again.
+    // The cell's writes are valid again once it resumes its role as the range's writer.
     eventually("the range returns", async || nyc.hand_over("shop", "ams", None, soon()).await.is_ok()).await;
     let (again, report) = write(ams, vec![update(ORDERS, "again")], CopiesWanted::All, soon()).await;
     assert!(report.reached, "{report:?}");

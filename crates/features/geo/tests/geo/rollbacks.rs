@@ -24,7 +24,7 @@ async fn forget_history(world: &World) {
     }
 }
 
-/// Sets up three cells, in which ams has written `old` and was then restarted to take a snapshot.
+/// Sets up three cells, writes `old` in ams, and then restarts ams to take a snapshot.
 async fn with_snapshot() -> World {
     let mut world = World::open(&[1, 1, 1]).await;
     for cell in &world.cells {

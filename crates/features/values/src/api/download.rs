@@ -56,8 +56,8 @@ pub(crate) async fn send(
             .memory
             .try_reserve_for_answer(TRANSFER_BYTES)
             .ok_or_else(Problem::no_memory_for_answer)?;
-        // Read the first chunk before starting the response, so that an early error gets a status
-        // code.
+        // Read the first chunk before starting the response, so that an early error can still be
+        // reported in the HTTP status code.
         let (download, first) =
             read_next(Box::new(permissions::download(view, row.table, &row.key, manifest, read_time)?)).await;
         let ready = first?;

@@ -1,4 +1,4 @@
-//! Authorization for large values and indexes. Each function checks the user's permissions.
+//! Authorisation for large values and indexes. Each function checks the user's permissions.
 
 use crate::{Download, Upload, UploadError, Values};
 use bytes::Bytes;

@@ -151,8 +151,8 @@ impl<'a> Resumed<'a> {
         Ok(Resumed { name: view.session_name(id).await?, view, row })
     }
 
-    /// Returns the session, along with its upload if still incomplete. Returns `None` if the
-    /// session has expired or never existed.
+    /// Returns the session, along with its upload if the upload is still incomplete. Returns `None`
+    /// if the session has expired or never existed.
     async fn find(&self) -> HttpResult<Option<(Session, Option<Upload>)>> {
         let row = (self.row.table, &self.row.key);
         let found =

@@ -129,8 +129,8 @@ pub(crate) async fn splice(
         let mut guarded = options.clone();
         guarded.expect.push(Expect::unchanged(old.value.as_ref().map(|_| old.time)));
         match guarded.commit(view, headers, &row, value, closings).await {
-            // Retry after a conflict, unless the client supplied a transaction ID, for which the
-            // rejection is final.
+            // Retry after a conflict, unless the client supplied a transaction ID, in which case
+            // the rejection is final.
             Err(problem) if problem.kind == Kind::Stale && options.id.is_none() && tries < TRIES => {
                 tries += 1
             }

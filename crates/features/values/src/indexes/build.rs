@@ -99,8 +99,9 @@ impl Values {
         !self.schema().configs().is_empty() || self.monitor().replicas().iter().any(is_configured)
     }
 
-    /// Activates the indexes of the newest schema, so that later writes maintain them and enforce
-    /// uniqueness. Then builds them until `build_until`, which is enough for small tables.
+    /// Activates the indexes in the newest schema, so that later writes maintain them and enforce
+    /// uniqueness. Then builds them until the `build_until` deadline, which allows enough time for
+    /// small tables.
     pub fn settle_indexes(&self, build_until: Instant) -> BoxFuture<'_, Result<(), RequestError>> {
         Box::pin(async move {
             for table in self.tables_to_configure().await? {

@@ -98,8 +98,8 @@ pub(crate) struct UploadRecord {
     pub(crate) key: Bytes,
     /// The chunk numbers, as non-adjacent ranges in ascending order.
     pub(crate) chunks: Vec<Range<u32>>,
-    /// The chunks are retained for this many seconds after this version, even if the row does not
-    /// refer to them.
+    /// How many seconds the chunks are retained after this version of the record was written, even
+    /// if the row does not refer to them.
     pub(crate) open_seconds: u32,
     /// The chunks are always retained until this timestamp, because a divergent write needs them.
     pub(crate) kept_until: TxClock,

@@ -134,7 +134,7 @@ mod tests {
         let commits = async |ops| cell.write_ops(ops, step_deadline()).await.unwrap().committed().is_some();
         let mut upload = cell.begin_upload(table, "k".into(), true).unwrap();
         upload.put(Some((0, "chunk".into())), None).await.unwrap();
-        // No row refers to the chunk, as after a deletion.
+        // No row refers to the chunk, just as if the row had been deleted.
         assert!(commits(vec![upload.closing()]).await);
         let garbage = cell.find_upload(upload.row.clone(), upload.id).await.unwrap();
 

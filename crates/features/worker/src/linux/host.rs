@@ -150,7 +150,8 @@ impl Host {
         call
     }
 
-    /// Adds JSON to the list `write` (0), `emit` (1) or `replies` (2) of the next report.
+    /// Appends a JSON item to one of the next report's lists: `write` (0), `emit` (1) or `replies`
+    /// (2).
     pub fn add(&self, list: usize, item: &str) -> Result<(), &'static str> {
         let mut outbox = self.outbox();
         if LOG <= list || !outbox.has_room(item.len()) {
@@ -217,7 +218,8 @@ impl Host {
         self.end_badly(&mut self.outbox(), &format!(r#""error":{}"#, json!(shortened(error))));
     }
 
-    /// Reports an error for the current call or for loading the code, then terminates the process.
+    /// Reports that the current call failed or that the code could not be loaded, then terminates
+    /// the process.
     pub fn give_up(&self, error: &str) -> ! {
         self.leave(self.outbox(), error)
     }

@@ -13,8 +13,8 @@ use std::sync::Arc;
 use host::{Host, receive};
 pub use sandbox::enter_sandbox;
 
-/// Serves the host, then exits the process. Returns only if the sandbox cannot be set up, with the
-/// reason.
+/// Serves the host, then exits the process. Returns only if the sandbox cannot be set up, in which
+/// case the return value is the reason.
 pub fn work() -> String {
     let host = Arc::new(Host::default());
     if let Err(error) = shut_in(&host) {

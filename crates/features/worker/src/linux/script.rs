@@ -76,7 +76,8 @@ impl<'js> Script<'_, 'js> {
             if let Err(Failure::Fatal(error)) = outcome {
                 return Err(error);
             }
-            // Callbacks left over from the call run now, without a `db` or a `flow`.
+            // Run any callbacks left over from the call. They no longer have access to `db` or
+            // `flow`.
             if let Err(error) = driver.close.call::<_, ()>(()).and_then(|()| self.run_jobs()) {
                 let (Failure::Refused(_, text) | Failure::Thrown(text) | Failure::Fatal(text)) =
                     self.explain(error);

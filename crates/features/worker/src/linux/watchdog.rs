@@ -13,7 +13,8 @@ use std::{io, thread};
 use super::host::Host;
 
 const PAUSE: Duration = Duration::from_millis(25);
-/// A grace period for QuickJS to stop on its own, which lets it report the location in the script.
+/// A grace period for QuickJS to stop on its own, so that it can report where the script was
+/// interrupted.
 const GRACE: Duration = Duration::from_millis(100);
 /// The memory allowed on top of the app's heap, for the executable, compiled code, and copies of
 /// large frames.

@@ -27,7 +27,7 @@ fn program() -> PathBuf {
 struct Worker(Child);
 
 impl Worker {
-    /// Returns the worker with its manifest or error.
+    /// Returns the worker, along with either its manifest or the load error.
     fn load(code: impl AsRef<[u8]>) -> (Worker, Value) {
         Worker::load_within(code, 300)
     }

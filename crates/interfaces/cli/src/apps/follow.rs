@@ -16,8 +16,8 @@ use tokio::time::sleep;
 
 /// The polling interval for the log and the file.
 const LOOK_EVERY: Duration = Duration::from_millis(250);
-/// Peers respond at different times, so a line may arrive after a newer line from another peer.
-/// Each request therefore starts this many microseconds before the newest line.
+/// Peers respond at different times, so a line may arrive after a newer line from another peer. The
+/// requested time range therefore starts this many microseconds before the newest line's timestamp.
 const OVERLAP: u64 = 3_000_000;
 
 /// The timestamp of the last line shown for each peer.
@@ -92,8 +92,8 @@ pub(super) async fn log(admin: &mut AppAdmin, app: &str, follow: bool, json: boo
     Ok(Exit::Interrupted)
 }
 
-/// The file's modification time and size. `None` while the file is missing, as happens when some
-/// editors save.
+/// The file's modification time and size. `None` if the file is missing, which happens briefly
+/// while some editors are saving it.
 fn stamp(file: &Path) -> Option<(SystemTime, u64)> {
     let metadata = std::fs::metadata(file).ok()?;
     Some((metadata.modified().ok()?, metadata.len()))

@@ -34,8 +34,8 @@ pub(super) async fn take_over(mut cell: CellAdmin, args: &TakeOverArgs) -> Resul
     let (what, TakeOverArgs { name, at, lost, table, yes }) = ("cannot fail over", args);
     if !yes {
         let status: GeoStatus = cell.ask(what, call(Method::GET, name, "/status")).await?;
-        // There is no warning if the request is meant for another cell. Send it anyway, so that
-        // this cell rejects it with an explanation.
+        // There is no warning if the request is meant for another cell. Send the request anyway, so
+        // that this cell rejects it with an explanation.
         if let Some(warning) = warning(&status, args) {
             output::out(warning);
             if !confirmed()? {

@@ -70,7 +70,7 @@ impl ImportLock {
         self.found.as_ref().and_then(|(note, _)| note.progress.clone())
     }
 
-    /// Reads the key. The error describes why it is currently unreadable.
+    /// Reads the key. On failure, returns the reason why the key cannot currently be read.
     async fn look(&mut self) -> Result<(), String> {
         let response = self.catalog.call(Call::new(Method::GET, self.path.clone())).await;
         let response = response.map_err(|error| error.to_string())?;

@@ -45,7 +45,7 @@ pub(super) enum Failover {
 
 impl CellContext {
     /// Whether the request is valid only for rows in a replication group. Outside a group, tables
-    /// with the same name are unrelated.
+    /// in different cells are unrelated even if they have the same name.
     fn needs_group(&self) -> bool {
         self.cell != 0 && self.failover != Failover::Never
     }

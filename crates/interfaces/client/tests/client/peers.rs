@@ -544,7 +544,8 @@ async fn operations_on_one_row_add_up() {
     )
     .await;
     assert!(ended.is_ok() && op == "update", "{ended:?} {op}");
-    // Creating a row that was read as existing fails, regardless of retries.
+    // If the transaction has read a row and found that it exists, creating it fails regardless of
+    // retries.
     let (ended, _) = run(|tx, table| tx.create(table, "there", json(&1).unwrap()), Some("there")).await;
     assert!(matches!(ended, Err(Error::Collision(_))), "{ended:?}");
     // A create followed by a delete requires that the row did not exist, which only a read can

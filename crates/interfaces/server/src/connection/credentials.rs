@@ -111,8 +111,8 @@ impl Credentials {
     }
 }
 
-/// Compares in constant time, eight bytes at a time because this runs for every authenticated
-/// request.
+/// Compares two byte strings in constant time. Processes eight bytes per step, because this
+/// function runs for every authenticated request.
 fn constant_time_eq(a: &[u8], b: &[u8]) -> bool {
     let ((a_words, a_rest), (b_words, b_rest)) = (a.as_chunks::<8>(), b.as_chunks::<8>());
     let words = a_words.iter().zip(b_words).map(|(a, b)| u64::from_ne_bytes(*a) ^ u64::from_ne_bytes(*b));

@@ -1,4 +1,5 @@
-//! A bounded pool for connections that are not covered by a user's quota. Most are unauthenticated.
+//! A bounded pool for connections that are not covered by a user's quota. Most such connections are
+//! unauthenticated.
 //!
 //! The server cannot distinguish a health check or an administrator from an attacker until it has
 //! read a request. A full pool therefore never rejects a new connection. Instead, it evicts the
@@ -22,7 +23,7 @@ pub(super) enum Class {
     Large,
 }
 
-/// Identifies a group of connections that are accounted together for eviction.
+/// Identifies a set of connections that are counted together for eviction purposes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) struct PoolSource {
     pub(super) port: Port,
@@ -52,8 +53,8 @@ impl<T> EvictablePool<T> {
         Self { sources: HashMap::new(), next_sequence: 0, bytes: [0; 3], bytes_max }
     }
 
-    /// Adds a connection, or updates the entry at `previous`, which keeps its age within its class.
-    /// Calls `evicted` for each connection that is evicted to make room.
+    /// Adds a connection, or updates the entry at `previous`. An updated entry keeps its age if it
+    /// stays in the same class. Calls `evicted` for each connection that is evicted to make room.
     pub(super) fn put(
         &mut self,
         previous: Option<PoolKey>,

@@ -171,8 +171,9 @@ impl Connection {
 
     /// Records that the client has read some bytes.
     pub(crate) fn write_moved(&self, bytes: usize) {
-        // Only the connection's own task increments this counter. A reset by the sweeper between
-        // the load and the store is lost, which at worst gives a slow reader one extra period.
+        // Only the connection's own task increments this counter. If the sweeper resets it between
+        // the load and the store, the reset is lost, which at worst gives a slow reader one extra
+        // period.
         self.taken.store(self.taken.load(Ordering::Relaxed).saturating_add(bytes), Ordering::Relaxed);
         if self.blocked.load(Ordering::Relaxed) != 0 {
             self.blocked.store(0, Ordering::Relaxed);
@@ -246,7 +247,7 @@ impl Connection {
     }
 }
 
-/// Marks a connection as busy until it is dropped.
+/// A guard that marks a connection as busy until the guard is dropped.
 pub(crate) struct Busy(Arc<Connection>);
 
 impl Drop for Busy {
@@ -373,14 +374,14 @@ impl Connections {
         Some(Slot { connections: self.clone(), id, conn })
     }
 
-    /// Whether a port will have room once the connections that are being closed have exited, which
-    /// happens shortly.
+    /// Whether a port will have room once the connections that are already closing have ended. They
+    /// will end shortly.
     fn is_clearing(&self, port: Port) -> bool {
         self.live().values().filter(|conn| conn.port == port && !conn.is_cut()).count() < self.max(port)
     }
 
-    /// Closes the longest-idle connection on a port. Returns false if all connections were used
-    /// recently. A request that arrives on it at the same moment is still served.
+    /// Closes the longest-idle connection on a port. A request that arrives on that connection just
+    /// as it is being closed is still served. Returns false if all connections were used recently.
     fn make_room(&self, port: Port) -> bool {
         let now = self.clock.load(Ordering::Relaxed);
         let live = self.live();

@@ -1,10 +1,10 @@
 //! Admission control: charges request memory and connections against per-user quotas.
 //!
 //! Each user has a quota: a share of the request memory and of each port's connections. A
-//! connection is charged to the user who made its latest request, because a proxy reuses
-//! connections for different users. If a connection has no user or the quota is exhausted, it is
-//! still served, but is placed in the [`EvictablePool`]. Quotas never cover all of a port's
-//! connections, so there is always room for a new one.
+//! connection is charged to the user who made the latest request on it, because a proxy reuses
+//! connections for different users. A connection that has no user, or whose user's quota is
+//! exhausted, is still served, but is placed in the [`EvictablePool`]. Quotas never cover all of a
+//! port's connections, so there is always room for a new connection.
 //!
 //! A cell without users has no quotas. Nothing in this module grants a permission.
 
@@ -64,11 +64,12 @@ struct Quota {
     growth: MemoryBudget,
 }
 
-/// The quotas of all users, and the connections that they do not cover.
+/// The quotas of all users, and the connections that no quota covers.
 pub(super) struct Quotas {
     memory: MemoryBudget,
     unauthenticated_memory: MemoryBudget,
-    /// The connections that quotas may cover, at [`CONNECTION_BYTES`] each. Indexed by [`Port`].
+    /// The budget for connections covered by quotas, each of which costs [`CONNECTION_BYTES`].
+    /// Indexed by [`Port`].
     connections: [MemoryBudget; 2],
     /// The budget for enlarged I/O buffers. It is separate from the request memory, because idle
     /// connections keep these buffers.

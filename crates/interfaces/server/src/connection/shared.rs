@@ -37,7 +37,8 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 use tokio::io::{AsyncReadExt as _, AsyncWrite as _};
 
-/// The maximum number of requests in flight on one connection. Reading resumes when some complete.
+/// The maximum number of requests in flight on one connection. At this limit, reading pauses until
+/// some of them complete.
 const REQUESTS_MAX: usize = 1024;
 /// The memory charged for each request, in addition to its body.
 const REQUEST_BYTES: usize = 8 << 10;
@@ -45,7 +46,7 @@ const REQUEST_BYTES: usize = 8 << 10;
 const RESPONSES_BYTES_MAX: usize = 256 << 10;
 /// Bodies of at least this size are sent without copying.
 const BODY_BYTES_COPIED: usize = 16 << 10;
-/// Free space in the read buffer before each read.
+/// The amount of space to reserve in the read buffer before each read.
 const READ_BYTES: usize = 16 << 10;
 /// The maximum number of headers per request.
 const HEADERS_MAX: usize = 100;

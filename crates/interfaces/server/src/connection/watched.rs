@@ -1,9 +1,9 @@
 //! A stream wrapper that notifies its [`Connection`] when data arrives or a write blocks, and
 //! accounts for the memory used by partially received requests.
 //!
-//! It also looks for a `#` in the request line. Some programs send a `#` in a key unescaped, and
-//! hyper then truncates the target, which selects a different row. A pipelined request, sent before
-//! the previous response, bypasses this check.
+//! It also looks for a `#` in the request line. Some programs do not escape a `#` in a key. hyper
+//! truncates the request target at that character, so the request would select a different row. A
+//! pipelined request (one sent before the previous response) bypasses this check.
 
 use crate::connection::ByteStream;
 use crate::connection::limits::{Connection, Phase};
@@ -183,7 +183,7 @@ impl<S: ByteStream> AsyncWrite for Watched<S> {
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let flushed = Pin::new(&mut self.stream).poll_flush(cx);
-        // A buffered stream, such as a TLS stream, blocks on a slow client when it is flushed.
+        // Flushing a buffered stream, such as a TLS stream, blocks if the client is slow.
         if flushed.is_pending() {
             self.write_waits();
         } else if self.flush_waits {

@@ -59,8 +59,8 @@ pub(crate) async fn batch_write(
     commit(view, headers, client_id, condition, (ops, Vec::new()), &rows).await
 }
 
-/// Parses the operations with this peer's schema. Also returns a table that is missing from the
-/// schema, if any. `ttl` is the default TTL rule for the operations.
+/// Parses the operations using this peer's schema. If they refer to a table that is missing from
+/// the schema, also returns that table's name. `ttl` is the default TTL rule for the operations.
 fn parse_with(view: &View<'_>, body: &Bytes, ttl: Option<&str>) -> (HttpResult<Vec<RowOp>>, Option<String>) {
     let schema = view.schema();
     let unknown = RefCell::new(None);

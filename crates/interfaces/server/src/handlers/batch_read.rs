@@ -44,7 +44,7 @@ impl Wanted {
     }
 }
 
-/// Collects rows, stopping at one more than the batch limit.
+/// Collects rows, stopping as soon as their number exceeds the batch limit.
 struct WantedVisitor;
 
 impl<'de> Visitor<'de> for WantedVisitor {

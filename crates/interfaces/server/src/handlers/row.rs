@@ -48,8 +48,8 @@ impl RowName {
 
 const VARY_READ_CLOCK: HeaderValue = HeaderValue::from_static("Read-TxClock");
 
-/// Reads a row at the timestamp `at`, with the staleness that `Cache-Control` allows, or in its
-/// current state.
+/// Reads a row in one of three ways: at the timestamp `at`, with the staleness that `Cache-Control`
+/// allows, or in its current state.
 pub async fn get(
     view: &View<'_>,
     verb: Verb,
@@ -224,7 +224,8 @@ impl WriteOptions {
     }
 }
 
-/// Writes a row: PUT updates, POST creates, PATCH changes, DELETE deletes.
+/// Writes a row: PUT updates it, POST creates it, PATCH partially updates it, and DELETE deletes
+/// it.
 pub(crate) async fn write(
     view: &View<'_>,
     verb: Verb,
@@ -470,15 +471,16 @@ pub fn unchanged(view: &View<'_>, row: &RowName, why: PatchFault) -> Box<Problem
     }
 }
 
-/// Returns the end of an error message, describing which condition the latest version fails and
-/// what to do next.
+/// Returns the last part of an error message, which says which condition the latest version does
+/// not meet and what to do next.
 fn unmet(expect: &[Expect], condition: Option<TxClock>, latest: TxClock) -> String {
     const AGAIN: &str = "Read the row again, then retry.";
     if let Some(time) = condition.filter(|time| *time < latest) {
         return format!("changed at {latest}, after Condition-TxClock {time}. Nothing was written. {AGAIN}");
     }
     // The rejection does not indicate whether the row has a value. Look first for a condition that
-    // fails in both cases, then for one that fails in either case.
+    // fails whether or not it has one, then for a condition that fails in just one of the two
+    // cases.
     let fails = |live| expect.iter().find(move |it| !it.holds(latest, live));
     let certain = expect.iter().find(|it| !it.holds(latest, true) && !it.holds(latest, false));
     match certain.or_else(|| fails(true)).or_else(|| fails(false)) {

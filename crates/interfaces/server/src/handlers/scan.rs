@@ -107,7 +107,7 @@ impl ScanParams {
     }
 
     /// Builds the link to the page that begins with `row`. The link keeps the path and parameters,
-    /// and fixes the upper timestamp bound so that all pages come from the same snapshot.
+    /// and pins the upper timestamp bound so that all pages come from the same snapshot.
     pub fn next_link(&self, path: &str, until: TxClock, row: &ScanRow) -> String {
         let (start, end) = match self.order {
             Order::Ascending => (format!("{}&time={}", encode(&row.key), row.time), self.end.clone()),
@@ -186,8 +186,8 @@ pub enum Rows {
 }
 
 impl Rows {
-    /// Returns the next rows and, for an index scan, their index row keys. The result is empty only
-    /// at the end.
+    /// Returns the next rows and, for an index scan, the keys of their index rows. The result is
+    /// empty only at the end of the scan.
     async fn next(&mut self, rows_max: usize) -> Result<(Vec<Bytes>, Vec<ScanRow>), RequestError> {
         match self {
             Rows::Table(scan) => Ok((Vec::new(), scan.next(rows_max, CHUNK_BYTES).await?)),
@@ -423,7 +423,7 @@ pub(crate) struct ScanBody {
     /// The chunk to send next.
     chunk: Option<Bytes>,
     chunks: Chunks,
-    /// The result of `chunks` that arrived while the previous chunk was being sent.
+    /// The item that `chunks` yielded while the previous chunk was being sent.
     fetched: Option<Option<Result<Vec<ScanRow>, BrokenOff>>>,
     /// The scan has ended or failed.
     done: bool,

@@ -55,8 +55,8 @@ pub(crate) fn note(state: &State, Ended { port, parts, id, label, status, took, 
             cohort, leader = leader.map(|host| host.to_string()), held_back, "slow request"
         );
     }
-    // Record only row requests, because other requests may wait deliberately. Exclude
-    // unauthenticated requests, so that they cannot flood the list.
+    // Record only row requests, because other requests may block by design. Exclude unauthenticated
+    // requests, so that they cannot flood the list.
     if route.is_some_and(|it| it.shows_server_clock || it.accepts("After"))
         && status != StatusCode::UNAUTHORIZED
     {

@@ -5,8 +5,8 @@ use crate::http::body::Body;
 use http::Response;
 use http::header::{CACHE_CONTROL, HeaderValue, VARY};
 
-/// Caches may store the response, but must revalidate it. Without this, they would reuse it for a
-/// tenth of its age (section 4.2.2), or for their configured default.
+/// Caches may store the response, but must revalidate it. Without this directive, they would reuse
+/// it for a tenth of its age (section 4.2.2), or for their configured default lifetime.
 pub(crate) const REVALIDATE: HeaderValue = HeaderValue::from_static("no-cache");
 
 /// Adds caching headers to a response.

@@ -29,9 +29,9 @@ impl Tags {
     }
 }
 
-/// The table that ETags refer to. A batch can give rows in different tables the same timestamp, so
-/// an ETag also includes the table ID if the version was written before the table took over its
-/// name.
+/// The table that ETags refer to. A batch can assign the same timestamp to rows in different
+/// tables, so an ETag also includes the table ID if the version was written before the table took
+/// over its name from another table.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct TagScope {
     pub(crate) table: TableId,
@@ -237,8 +237,8 @@ fn tags(name: &'static str, values: &[&HeaderValue], scope: Option<TagScope>) ->
     }
 }
 
-/// The version in an ETag, or zero if it may belong to another table. If `trusts_bare` is set, an
-/// unquoted number is accepted as the `time` of a row in this table, as returned by scans.
+/// The version in an ETag, or zero if the ETag might belong to another table. If `trusts_bare` is
+/// set, an unquoted number is accepted as the `time` of a row in this table, as returned by scans.
 fn entry_time(entry: &str, scope: Option<TagScope>, trusts_bare: bool) -> Option<TxClock> {
     let entry = entry.strip_prefix("W/").or_else(|| entry.strip_prefix("w/")).unwrap_or(entry);
     let inner = entry.strip_prefix('"').map_or(Some(entry), |rest| rest.strip_suffix('"'))?;

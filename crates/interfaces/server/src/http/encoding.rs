@@ -21,8 +21,8 @@ use zstd::stream::raw::{DParameter, Operation};
 const COMPRESSED_BYTES_MIN: u64 = 1 << 10;
 /// The number of bytes compressed or decompressed before yielding to other requests.
 const PIECE_BYTES: usize = 64 << 10;
-/// zstd window sizes, as powers of two: for responses, and the maximum for request bodies (RFC
-/// 9659).
+/// zstd window sizes, as base-2 logarithms: the size used for responses, and the maximum accepted
+/// for request bodies (RFC 9659).
 const WINDOW_LOG: u32 = 18;
 const WINDOW_LOG_MAX: u32 = 23;
 /// The memory charged for an encoder.
@@ -67,8 +67,8 @@ fn is_text(media_type: &str) -> bool {
         || ["json", "xml", "javascript", "yaml"].iter().any(|end| essence.ends_with(end))
 }
 
-/// Compresses a response if the client accepts it and it is worthwhile. If memory is short, the
-/// response is sent uncompressed.
+/// Compresses a response if the client accepts compression and the response would benefit from it.
+/// If memory is low, the response is sent uncompressed.
 pub(crate) fn compress(request: &HeaderMap, response: &mut Response<Body>, memory: &MemoryBudget) {
     if response.status() == StatusCode::NOT_MODIFIED {
         // A cache copies the headers of a 304 to its stored response. If that response may be
@@ -80,8 +80,8 @@ pub(crate) fn compress(request: &HeaderMap, response: &mut Response<Body>, memor
         }
         return;
     }
-    // Skip small bodies, and also large values, whose clients need the size and must be able to
-    // resume a download.
+    // Skip small bodies. Also skip large values, because clients need to know their size and must
+    // be able to resume downloading them.
     let size = response.body().size_hint().exact();
     if size.is_some_and(|size| !(COMPRESSED_BYTES_MIN..=VALUE_BYTES_MAX as u64).contains(&size)) {
         return;
@@ -259,7 +259,8 @@ impl Decoder {
             }
             DecoderState::Gzip(_) if self.unread.is_empty() => Ok(Vec::new()),
             DecoderState::Gzip(decoder) => {
-                // One call produces at most the size of the decoder's own buffer.
+                // The output of a single call is limited to the size of the decoder's internal
+                // buffer.
                 match decoder.write(&self.unread)? {
                     0 => return Err(io::ErrorKind::InvalidData.into()),
                     read => self.unread.advance(read),

@@ -297,7 +297,7 @@ impl<'a> RequestHeaders<'a> {
     }
 
     /// The staleness that `Cache-Control: max-age` allows, or `None` if the response must be
-    /// current. Malformed directives are ignored, as in caches.
+    /// current. Malformed directives are ignored, as they are by HTTP caches.
     pub(crate) fn max_age(&self) -> Option<Duration> {
         let mut age: Option<u64> = None;
         let lines = self.cache_control.iter().filter_map(|value| value.to_str().ok());

@@ -33,8 +33,8 @@ pub(crate) fn check_json(bytes: &[u8]) -> Result<(), JsonError> {
 
 /// Checks the nesting depth of well-formed JSON.
 pub(crate) fn check_depth(json: &[u8]) -> Result<(), JsonError> {
-    // Fast path: with this few opening brackets, even counting those in strings, the value cannot
-    // exceed the depth limit.
+    // Fast path: the value has too few opening brackets to exceed the depth limit, even counting
+    // those inside strings.
     if memchr::memchr2_iter(b'[', b'{', json).nth(JSON_DEPTH_MAX).is_none() {
         return Ok(());
     }

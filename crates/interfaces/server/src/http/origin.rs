@@ -29,8 +29,8 @@ pub(crate) fn check(
         (Port::Admin, Some(admin)) => admin,
         _ => &config.share_http_addr,
     };
-    // A page can send an arbitrary `Authorization` header, so it is meaningful only if the server
-    // verifies it.
+    // A page can send an arbitrary `Authorization` header, so the header is meaningful only if the
+    // server verifies it.
     let is_private =
         config.access == Access::ThisMachine && (headers.authorization.is_none() || !checks_tokens());
     if is_private {

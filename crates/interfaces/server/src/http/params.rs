@@ -23,7 +23,7 @@ pub struct BadEscape {
     offset: usize,
 }
 
-/// The part of the URL that contains a string. In a query, `+` means a space.
+/// The part of the URL in which a string appears. In a query, `+` means a space.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Place {
     /// In the path.

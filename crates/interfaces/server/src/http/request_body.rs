@@ -13,10 +13,11 @@ use std::pin::{Pin, pin};
 use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
 
-/// The minimum transfer rate for a body, in bytes per second, after allowing for `body_timeout`.
+/// The minimum transfer rate for a body, in bytes per second, after a grace period of
+/// `body_timeout`.
 const BODY_BYTES_PER_SECOND_MIN: usize = 64 << 10;
-/// The maximum number of bytes reserved for a body before they arrive, because the declared length
-/// may be false.
+/// The maximum number of body bytes to reserve in advance. The limit is needed because the declared
+/// length cannot be trusted.
 const BODY_BYTES_TRUSTED: usize = 256 << 10;
 
 /// Like `BODY_BYTES_TRUSTED`, for one piece of a long body.
@@ -251,8 +252,8 @@ impl<'a> Pieces<'a> {
         self.declared
     }
 
-    /// Returns `start` followed by the next bytes, up to `size` bytes in total. The result is
-    /// shorter only at the end of the body. Its memory stays reserved as in [`read_body`].
+    /// Returns `start` followed by the next bytes of the body, `size` bytes in total. The piece is
+    /// shorter only at the end of the body. The piece's memory stays reserved as in [`read_body`].
     pub async fn next(&mut self, start: Bytes, size: usize) -> HttpResult<Bytes> {
         let mut permit =
             self.config.memory.try_reserve(start.len()).ok_or_else(Problem::no_memory_for_request)?;
@@ -288,8 +289,8 @@ async fn next_frame<B: http_body::Body>(mut body: Pin<&mut B>) -> Option<Result<
 }
 
 /// Reads and discards the rest of a body, up to a limit. Most clients read the response only after
-/// they have sent everything. If the server closed the connection earlier, they would see a
-/// connection error instead of the reason.
+/// they have sent the whole request. If the server closed the connection before then, they would
+/// see a connection error instead of the reason for the rejection.
 pub(crate) async fn discard<B: http_body::Body<Data = Bytes>>(mut body: Pin<&mut B>) {
     let all = async {
         let mut left = DISCARD_BYTES_MAX;

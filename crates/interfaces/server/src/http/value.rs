@@ -76,8 +76,8 @@ pub fn checked_value(content_type: ContentType, bytes: Bytes) -> HttpResult<Valu
     Ok(Value { content_type, bytes })
 }
 
-/// Charges a value to the memory budget until it has been sent, because a slow client can keep it
-/// in memory for some time. Small values are exempt.
+/// Charges a value to the memory budget until the value has been sent, because a slow client can
+/// cause it to stay in memory for some time. Small values are exempt.
 pub fn counted(memory: &MemoryBudget, value: Value) -> HttpResult<Value> {
     let len = value.bytes.len();
     if len <= SMALL_VALUE_BYTES {

@@ -96,7 +96,7 @@ pub struct FoundValue {
 /// The hook through which row requests use large values and indexes.
 pub trait ValueRequests: Send + Sync {
     /// Checks the user's permissions and handles a request. For a download, the server has already
-    /// checked them.
+    /// checked the permissions.
     fn answer<'a>(
         &self,
         view: &'a View<'a>,

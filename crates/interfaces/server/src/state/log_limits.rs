@@ -43,8 +43,8 @@ impl ProblemLogLimits {
 }
 
 impl LogLimit {
-    /// Returns `None` if the line must be suppressed, and otherwise the number of lines suppressed
-    /// since the last one.
+    /// Returns `None` if the line must be suppressed. Otherwise, returns the number of lines
+    /// suppressed since a line was last logged.
     pub(crate) fn may_log(&self, now: Instant) -> Option<u64> {
         match &mut *locked(&self.0) {
             Some(last) if now.saturating_duration_since(last.at) < INTERVAL => {

@@ -39,8 +39,9 @@ impl MetricsHandle {
     }
 }
 
-/// Installs the process's metrics recorder and returns the handle that renders it. Call it before
-/// any metric is registered, because earlier ones are lost. Later calls return the same handle.
+/// Installs the process's metrics recorder and returns a handle for rendering the metrics. Call
+/// this function before registering any metrics, because those registered earlier are lost. Later
+/// calls return the same handle.
 pub fn install_metrics() -> MetricsHandle {
     static INSTALLED: OnceLock<MetricsHandle> = OnceLock::new();
     INSTALLED

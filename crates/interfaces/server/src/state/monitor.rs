@@ -1,5 +1,5 @@
-//! The server's recent monitoring data: hot rows and slow requests. All of it is bounded, and in
-//! memory only.
+//! The server's recent monitoring data: hot rows and slow requests. The data is bounded in size and
+//! kept only in memory.
 
 pub mod hot;
 pub mod slow;

@@ -1,5 +1,5 @@
-//! The route table. Routing, permission checks, `Allow`, metric labels and the OpenAPI document all
-//! derive from its rows.
+//! The route table. Routing, permission checks, `Allow`, metric labels and the OpenAPI document are
+//! all derived from its entries.
 
 use super::view::View;
 use crate::http::headers::RequestHeaders;
@@ -224,7 +224,7 @@ impl Route {
         self
     }
 
-    /// Marks a route whose requests wait intentionally, so that they are not logged as slow.
+    /// Marks a route whose requests block by design. These requests are not logged as slow.
     pub fn may_wait(mut self) -> Route {
         self.may_wait = true;
         self

@@ -86,8 +86,8 @@ impl State {
     pub(crate) fn sweep_connections(&self) {
         let (access, now) = (self.catalog.borrow().access.clone(), self.cell.now());
         self.connections.sweep(self.asks_for_users(), |user| {
-            // The user's version may be ahead of `access`, because a concurrent request may have
-            // seen a newer access list.
+            // The user's permissions may come from a later version than `access`, because a
+            // concurrent request may have seen a newer access list.
             let is_current = access.version() <= user.version() && user.ends().is_none_or(|ends| now < ends);
             if is_current { Some(user.clone()) } else { self.issuers.renewed(&access, user, now).ok() }
         });
@@ -252,7 +252,7 @@ impl Authors {
         Authors(state.catalog.clone())
     }
 
-    /// Calls `put` with the name of a version's author, if it has one.
+    /// Calls `put` with the name of the version's author, if any.
     pub(crate) fn name<T>(&self, info: &VersionInfo, put: impl FnOnce(Option<&str>) -> T) -> T {
         match info.author {
             None => put(None),

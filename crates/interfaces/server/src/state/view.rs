@@ -1,4 +1,4 @@
-//! Authorization: a permission-checked facade through which one request uses the server.
+//! Authorisation: a permission-checked facade through which a request accesses the server.
 //!
 //! Handlers receive only a [`View`], so every access to the cell goes through a permission check.
 //! Row methods check permissions per row. All other access goes through [`View::cell`], which
@@ -147,8 +147,8 @@ impl<'a> View<'a> {
         &self.state.config
     }
 
-    /// The deadline for a call that starts now. From this point, the request's time is attributed
-    /// to the cell.
+    /// The deadline for a call that starts now. From this point on, the request's latency is
+    /// attributed to the cell.
     pub fn deadline(&self) -> Instant {
         let now = Instant::now();
         RequestPhase::Replica.enter(now);
@@ -160,7 +160,8 @@ impl<'a> View<'a> {
         *self.state.stopping.borrow()
     }
 
-    /// Waits until the server is stopping. Long-waiting requests end at that point.
+    /// Waits until the server begins shutting down, at which point requests that are in a long wait
+    /// end.
     pub async fn stopped(&self) {
         // The state holds the sender, so waiting cannot fail.
         let _ = self.watch_stopping().wait_for(|stopping| *stopping).await;
@@ -305,8 +306,9 @@ impl View<'_> {
         self.distrust_undone_times(&mut transaction);
         self.restrict_conditions(&mut transaction);
         if !hidden.is_empty() {
-            // Apply the condition timestamp to each of the client's operations instead of the whole
-            // transaction, because the hidden chunk rows are newer and would fail it.
+            // Apply the condition timestamp to each of the client's operations instead of to the
+            // whole transaction, because the hidden chunk rows are newer and would not meet the
+            // condition.
             let is_bound = |op: &&mut RowOp| !matches!(op.op, WriteOp::Create(_));
             let condition = transaction.condition.take();
             transaction
@@ -332,8 +334,8 @@ impl View<'_> {
         )
     }
 
-    /// The error for a table in which the user may not see any row. A missing table gets the same
-    /// error.
+    /// The error returned when the user is not allowed to see any of a table's rows. The same error
+    /// is returned for a missing table.
     pub(crate) fn forbidden_table(&self) -> Box<Problem> {
         let user = self.user.name();
         Problem::new(
@@ -502,7 +504,7 @@ impl View<'_> {
         if large.is_empty() { Ok(large) } else { self.values()?.recover_chunks(self, large).await }
     }
 
-    /// Waits until the clock reaches `time`, or rejects it if it is more than two seconds in the
+    /// Waits until the clock reaches `time`. Fails if `time` is more than two seconds in the
     /// future. The cell performs this check itself for every timestamp that could advance its
     /// clock.
     pub async fn await_timestamp(&self, time: TxClock) -> HttpResult<()> {

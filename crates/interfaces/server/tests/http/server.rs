@@ -11,7 +11,8 @@ fn an_isolated_server_has_an_empty_atlas_and_answers_504_with_a_hint() {
     let row = hasty.get("/table/0x1?key=123");
     assert_eq!((row.status, row.problem().as_str()), (504, "no-atlas"));
     assert!(row.json()["detail"].as_str().unwrap().contains("--solo"));
-    // An atlas change is subject to the request timeout, and may need all of it on a slow machine.
+    // An atlas change is subject to the request timeout, and may need the full timeout on a slow
+    // machine.
     let server = Running::with(false, |_| {});
     let atlas = server.get("/atlas");
     assert_eq!((atlas.text(), atlas.said("content-type")), (r#"[{"state":"empty"}]"#, "application/json"));
@@ -221,7 +222,7 @@ fn a_reader_that_stops_reading_is_cut_before_the_end_of_the_scan() {
 #[test]
 fn over_its_memory_budget_the_server_sheds_load_and_recovers() {
     let server = Running::with(true, |config| config.memory = MemoryBudget::new(200_000));
-    // Keep the small value under half of the budget, which is the most that responses may use.
+    // Keep the small value under half of the budget, because responses may use at most half.
     let small = "1".repeat(90_000);
     let large = "1".repeat(210_000);
     assert_eq!(server.put("/table/1?key=a", &small).status, 200);
@@ -271,7 +272,7 @@ fn stopping_lets_the_request_under_way_finish_and_takes_no_new_ones() {
         b"PUT /table/1?key=a HTTP/1.1\r\nhost: x\r\nexpect: 100-continue\r\ncontent-length: 4\r\n\r\n",
     )
     .unwrap();
-    // The server sends `100 Continue` once it handles the request.
+    // The server sends `100 Continue` once it starts handling the request.
     let mut start = [0u8; 25];
     std::io::Read::read_exact(&mut open, &mut start).unwrap();
     assert_eq!(&start, b"HTTP/1.1 100 Continue\r\n\r\n");

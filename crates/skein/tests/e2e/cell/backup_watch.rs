@@ -138,8 +138,8 @@ fn an_interrupted_backup_and_an_interrupted_restore_resume() {
     assert!(files_in(&target, "unfinished").is_empty());
     assert!(!ends(0, &["backup", "prune", &target, "--key-file", &key]).contains("in a day"));
 
-    // The first restore fails on a corrupt file near the end. The second must resume from there,
-    // and would fail if it reread the start of the backup.
+    // The first restore fails on a corrupt file near the end of the backup. The second must resume
+    // where the first stopped, and would fail if it reread the start of the backup.
     let late_run = runs.iter().find(|run| run.to_string_lossy().ends_with("-6")).unwrap();
     let restore = ["restore", &target, &dir, "--key-file", &key, "--cohorts", "2"];
     flip_a_bit(late_run);

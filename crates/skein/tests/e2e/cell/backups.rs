@@ -332,7 +332,7 @@ fn a_backup_has_no_secret_and_a_restore_without_users_keeps_the_authors() {
     let new = solo(&path(&ground, "new"), &[]);
     assert_eq!(rows(&new, None)[0]["author"], "ann");
     // Check that the token was not leaked. Backup files are compressed, so also search the restored
-    // log, which is not.
+    // log, which is uncompressed.
     for file in [Path::new(&target), &ground.path("new")].into_iter().flat_map(files) {
         let bytes = std::fs::read(&file).unwrap_or_default();
         assert!(!String::from_utf8_lossy(&bytes).contains(&ann[ann.len() - 20..]), "{file:?}");

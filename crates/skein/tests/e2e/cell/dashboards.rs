@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 const BOARD: &str = include_str!("../../../../../docs/monitoring/grafana.json");
 const RULES: &str = include_str!("../../../../../docs/monitoring/alerts.yml");
 
-/// The metrics in an expression, and each of their labels as it shows in `/metrics`: `name="value"`
-/// for an exact match, else `name="`.
+/// The metrics in an expression, with each of their labels as it appears in `/metrics`:
+/// `name="value"` for an exact match, and `name="` otherwise.
 fn selected(expression: &str) -> Vec<(String, String)> {
     let mut found = Vec::new();
     for (start, _) in expression.match_indices("skein_") {

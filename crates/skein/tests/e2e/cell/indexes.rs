@@ -49,7 +49,7 @@ fn sixty_four_clients_with_thirty_two_addresses_create_thirty_two_users() {
 
     let target = path(&ground, "backups");
     let new = restored(&ground, &target, back_up(&peers[0], &[&target]).1, &["--cohorts", "2"]);
-    // The restored cell must reject a duplicate even on its very first write.
+    // The restored cell must reject a duplicate even if that is the very first write it receives.
     assert_eq!(within(|| Some(create(&new, 64, "abc").status).filter(|status| *status < 500)), 409);
     assert_eq!(addresses(&new, "?by=mail"), all);
 }

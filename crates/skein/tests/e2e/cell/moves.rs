@@ -1,5 +1,5 @@
-//! Tests of moves as an administrator sees them: planning, watching, retargeting in progress,
-//! cancelling.
+//! Tests of moves as an administrator sees them: planning, watching, changing the target mid-move,
+//! and cancelling.
 
 use crate::support::peers::{FIRST, Ground, Peer, SECOND, THIRD, settled, wait_for_atlas};
 use crate::support::within;
@@ -72,7 +72,7 @@ fn a_move_can_be_aimed_elsewhere_at_any_moment() {
     let ground = Ground::new();
     let [first, second, third] = self::ground(&ground);
     // The most recent atlas takes effect, no matter how far the previous move had progressed when
-    // it arrived.
+    // that atlas arrived.
     let aims: [(&[&str], u64); 5] = [
         (&[FIRST, SECOND, THIRD], 400),
         (&[SECOND], 900),

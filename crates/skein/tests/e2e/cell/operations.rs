@@ -5,7 +5,7 @@ use crate::support::start::try_start;
 use crate::support::wire::ask;
 use crate::support::{run, said, within};
 
-/// Starts three peers with a common cohort, created by `skein atlas apply`.
+/// Starts three peers that share one cohort, created by `skein atlas apply`.
 pub fn three(ground: &Ground) -> [Peer; 3] {
     let [first, second, third] = ground.start_three(&[]);
     let hosts = [FIRST, SECOND, THIRD].join(",");
@@ -63,7 +63,7 @@ fn a_drained_peer_leads_nothing_until_it_rejoins() {
         let draining = |peer: &serde_json::Value| peer["draining"] == true;
         (!peers[after].status()["peers"].as_array().unwrap().iter().any(draining)).then_some(())
     });
-    // SIGTERM drains the peer, too: the others continue at once, and nothing is lost.
+    // SIGTERM also drains the peer, so the other peers take over immediately and nothing is lost.
     let [first, second, third] = peers;
     first.server.stop();
     second.put("/table/0x1?key=c", "3");

@@ -1,4 +1,4 @@
-//! Tests of resharding, while applications write and read through all peers.
+//! Tests of resharding while applications read and write through all peers.
 
 use crate::cell::operations::three;
 use crate::support::peers::{FIRST, Ground, Peer, SECOND, THIRD, settled, wait_for_atlas};
@@ -70,8 +70,8 @@ fn watcher(doors: &Doors, name: usize, stop: &AtomicBool) -> usize {
         let written = doors.persist("POST", "/batch-write", &headers, &batch);
         match written.status {
             200 => moved += 1,
-            // Another client was faster, or a retry found that the first attempt had been aborted.
-            // Either way, nothing was written.
+            // Another client wrote first, or a retry found that the first attempt had been aborted.
+            // Either way, this transfer wrote nothing.
             412 | 409 => {}
             _ => panic!("{written:?}"),
         }

@@ -1,4 +1,4 @@
-//! Tests that a restore recovers state other than rows, and tests backup and restore rehearsals.
+//! Tests of restoring state other than rows, and of backup and restore rehearsals.
 
 use crate::cell::backups::{back_up, ends, files, path, restored, rows, solo};
 use crate::support::peers::{Ground, Peer, replicate};

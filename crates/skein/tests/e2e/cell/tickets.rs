@@ -95,7 +95,7 @@ async fn three_commands_make_a_locked_cell_with_tls() {
     std::fs::write(dir(b).join("tls/host.pem"), "half").unwrap();
     let servers = [a, b, c].map(|ip| join(&ticket(ip), ip, &dir(ip)));
     let admin = |args: &[&str]| as_admin(&acme, args);
-    // Until there is an atlas, the administrator's token is known from the tickets.
+    // Until there is an atlas, the peers recognise the administrator's token from their tickets.
     within(|| {
         let status = admin(&["status", "--json"]).1;
         let status: serde_json::Value = serde_json::from_str(status.lines().next()?).ok()?;
@@ -145,7 +145,8 @@ async fn three_commands_make_a_locked_cell_with_tls() {
         within(|| told(second));
     }
     drop(second);
-    // A peer with its original directory no longer needs a ticket, and still knows the other peers.
+    // A peer that restarts with its existing directory needs no ticket, and remembers the other
+    // peers.
     std::fs::remove_file(ticket(a)).unwrap();
     let back = join(&ticket(a), a, &dir(a));
     assert_eq!(back.http, format!("{a}:7070"));
@@ -192,8 +193,8 @@ fn new_and_restarted_peers_never_connect_to_a_host_that_was_revoked_in_their_abs
     };
     let (_first, first_id) = start(&first);
     admin(&["atlas", "apply", "--hosts", &first_id, "--yes"]);
-    // Later tickets list the stolen host as a seed. It is stopped during the revocation, so that
-    // it still considers itself a member.
+    // Later tickets list the stolen host as a seed. That host is down during the revocation, so it
+    // still considers itself a member afterwards.
     let (thief, stolen_id) = start(&stolen);
     let (before, _) = start(&stale);
     within(|| has_connected(&before, &stolen_id).then_some(()));

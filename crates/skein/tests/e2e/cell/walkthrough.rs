@@ -1,5 +1,6 @@
-//! Follows the published user guide on managing peers, command for command: a first server alone, a
-//! second and a third that hail it, the atlas through its states, and two cohorts in a new cell.
+//! Follows the published user guide on managing peers, command by command: starts one server, adds
+//! two more that hail it, takes the atlas through its states, and creates two cohorts in a new
+//! cell.
 
 use crate::support::peers::{FIRST, Ground, Peer, SECOND, THIRD, settled, wait_for_atlas};
 use crate::support::within;
@@ -36,7 +37,7 @@ fn from_one_server_to_three() {
     let read = first.get(ROW);
     assert_eq!((read.status, read.text()), (200, r#"{"v":"antelope"}"#));
     assert_eq!(read.said("etag"), written.said("etag"));
-    // Enough rows to make the copy take a moment.
+    // Load enough rows that copying them takes a noticeable time.
     first.load(100_000);
 
     // The atlas passes through the settled, issuing and moving states.
@@ -53,14 +54,14 @@ fn from_one_server_to_three() {
         assert_eq!(peer.get(ROW).text(), r#"{"v":"antelope"}"#);
     }
 
-    // Any one of the three servers may fail.
+    // The cell tolerates the failure of any one of the three servers.
     first.server.kill();
     let again = second.put(ROW, r#"{"v":"aardvark"}"#);
     let read = third.get(ROW);
     assert_eq!((read.text(), read.said("etag")), (r#"{"v":"aardvark"}"#, again.said("etag")));
 }
 
-/// Returns the successive atlases of a peer until one is settled.
+/// Collects each atlas that a peer reports, until the atlas is settled.
 fn states(peer: &Peer) -> Vec<Value> {
     let deadline = Instant::now() + Duration::from_secs(60);
     let mut seen: Vec<Value> = Vec::new();
@@ -114,7 +115,7 @@ fn two_cohorts_are_scanned_in_parallel() {
     within(|| (hosts(1) == at(&second)).then_some(()));
     assert_eq!(hosts(0), at(&first));
 
-    // Read each slice from the peer that holds it. Together they are the whole table.
+    // Read each slice from the peer that holds it. Together, the slices make up the whole table.
     assert_eq!(
         rows(&first, "/table/0x1?slice=0&nslices=2"),
         named(&[("banana", "baboon"), ("grape", "giraffe"), ("kiwi", "kangaroo")])

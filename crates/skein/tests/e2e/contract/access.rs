@@ -94,7 +94,7 @@ fn a_batch_with_one_forbidden_row_writes_nothing_and_names_it() {
     let refused = cell.data(&web, "POST", "/batch-write", &batch);
     problem(&refused, 403, "forbidden");
     assert!(refused.text().contains("airports") && refused.text().contains("OSL"), "{refused:?}");
-    // The server does not reveal the name of a table that the user may not see.
+    // The server does not reveal the name of a table that the user has no permission to see.
     let hidden = cell.user("hidden", "write airports");
     let refused =
         cell.data(&hidden, "POST", "/batch-write", &json!([op("0x1000", "a", "delete")]).to_string());
@@ -241,7 +241,7 @@ fn a_table_with_another_id_under_an_old_name_takes_no_right_along() {
     problem(&cell.data(&web, "GET", "/orders", ""), 403, "forbidden");
     assert_eq!(cell.data(&web, "GET", "/airports", "").status, 200);
     // A later change to the access list must not grant access to the swapped table either, because
-    // its author may be unaware of the swap.
+    // the administrator who makes the change may be unaware of the swap.
     let (done, _, trouble) = cell.command(&["add", "other", "--grant", "read orders"]);
     assert!(!done && trouble.contains("the name orders now refers to a different table"), "{trouble}");
     problem(&cell.data(&web, "GET", "/orders", ""), 403, "forbidden");
@@ -451,8 +451,8 @@ fn the_local_key_is_for_the_owner_and_ends_with_the_server() {
     let mine = [("Authorization", &*bearer(&token))];
     assert_eq!(ask(&http, "GET", "/table/1?key=a", &mine, b"").text(), "1");
     if let Some(own) = own_address() {
-        // From another machine, the local key is invalid, and a token sent in clear text is
-        // compromised.
+        // The local key is not accepted from another machine, and a token sent from another machine
+        // in clear text is compromised.
         let http = http.replace("127.0.0.1", &own);
         problem(&ask(&http, "GET", "/table/1?key=a", &as_local, b""), 401, "unauthenticated");
         problem(&ask(&http, "GET", "/table/1?key=a", &mine, b""), 403, "needs-tls");

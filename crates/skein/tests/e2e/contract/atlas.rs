@@ -92,7 +92,7 @@ fn requests_that_wait_for_an_atlas_are_answered_when_it_comes() {
     let mut waiting = Connection::open(&server.http);
     waiting.send(&head("PUT", "/table/0x1?key=a", &[], b"1")).unwrap();
     waiting.send(b"1").unwrap();
-    // The metrics request itself counts as one of those in flight.
+    // The metrics request itself counts as an in-flight request.
     within(|| {
         ask(&server.admin, "GET", "/metrics", &[], b"")
             .text()

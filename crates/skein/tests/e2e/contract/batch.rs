@@ -4,7 +4,7 @@ use crate::support::shared::{Table, etag, problem, problem_saying, solo, written
 use crate::support::wire::{Reply, ask};
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// Sends a batch for one table. The operations are given without their table.
+/// Sends a batch for one table, adding the table to each operation in `ops`.
 fn batch(table: &Table, headers: &[(&str, &str)], ops: &[&str]) -> Reply {
     let ops: Vec<_> = ops.iter().map(|op| format!(r#"{{"table":"{}",{op}}}"#, table.name())).collect();
     table.solo.batch(headers, &format!("[{}]", ops.join(",")))

@@ -1,4 +1,4 @@
-//! Tests of PATCH, and of the same changes and conditions in batches.
+//! Tests of PATCH, and of the equivalent changes and conditions in batches.
 
 use crate::support::shared::{Table, etag, problem_saying, written};
 use crate::support::wire::Reply;
@@ -131,7 +131,7 @@ fn a_batch_takes_the_same_changes_and_a_condition_for_each_row() {
     assert_eq!(table.get("m").text(), "{}");
     assert_eq!(batch(&[op("m", &change)]).status, 412);
 
-    // With orSkip, only the row whose condition fails is left out.
+    // With `orSkip`, only the row whose condition fails is skipped.
     let skip = format!("{change}, \"orSkip\": true");
     written(&batch(&[op("m", &skip), op("n", "\"op\": \"add\", \"by\": 1")]));
     assert_eq!((table.get("m").text(), table.get("n").text()), ("{}", "6"));

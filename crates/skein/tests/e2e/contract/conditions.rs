@@ -1,5 +1,5 @@
-//! Tests of conditional headers: each of them in all its notations, and all combinations against a
-//! model of RFC 9110 §13.
+//! Tests of conditional headers. They cover every notation of each header, and check all
+//! combinations against a model of RFC 9110 §13.
 
 use crate::support::shared::{Table, etag, problem, problem_saying, written};
 use crate::support::wire::Connection;

@@ -70,7 +70,7 @@ fn a_session_lasts_while_it_is_used_and_watchers_see_its_end() {
         sleep(Duration::from_millis(200));
     }
     assert_eq!(send("GET", "/sessions/left", b"").status, 404);
-    // An expiry creates a version, like a deletion, so a watcher sees it.
+    // Like a deletion, an expiry creates a version, so it is visible to watchers.
     let changes = send("GET", &format!("/sessions?since={time}&pick=between"), b"");
     let ends = |key: &str| {
         let list = changes.json();
@@ -124,7 +124,7 @@ fn every_read_by_key_extends_a_sliding_ttl_without_a_new_version() {
         assert_eq!((&row["time"], &row["idle"]), (&json!(time), &json!(3600)));
         assert_eq!(now + 5_400_000_000 <= row["expires"].as_u64().unwrap(), *key != "unused", "{row}");
     }
-    // A transaction that began before the extensions does not conflict with them.
+    // A transaction that began before the TTL extensions does not conflict with them.
     written(&send("PUT", "/s/get", &[("Condition-TxClock", &now.to_string())], "2"));
     let time = put("/m/a");
     let read = send("GET", "/m/a", &[], "");

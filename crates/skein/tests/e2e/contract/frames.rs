@@ -8,7 +8,7 @@ use skein_model::frames;
 use std::time::Duration;
 use tokio::task::JoinSet;
 
-/// Sends a request and returns head and body of the response as text.
+/// Sends a request and returns the head and body of the response as text.
 async fn round_trip(connection: &SharedConnection, request: String) -> (String, String) {
     let message = connection.ask(|out| out.extend_from_slice(request.as_bytes())).await.unwrap();
     let text = String::from_utf8(message.to_vec()).unwrap();

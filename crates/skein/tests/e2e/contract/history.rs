@@ -1,4 +1,5 @@
-//! Tests of retention: how far back clients can read, and what they get beyond that.
+//! Tests of retention: how far back clients can read, and what happens if they try to read further
+//! back.
 
 use crate::support::shared::{problem, problem_saying, written};
 use crate::support::wire::{Reply, ask};
@@ -13,7 +14,7 @@ fn yesterday() -> u64 {
     (now / DAY - 1) * DAY
 }
 
-/// Whether midnight is close enough to change what the server still keeps.
+/// Whether it is so close to midnight that the retention horizon may move during the test.
 fn midnight_is_near() -> bool {
     const MOMENT: u64 = 10_000_000;
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_micros() as u64;
@@ -90,7 +91,7 @@ fn a_table_forgets_what_its_own_retention_no_longer_covers() {
     assert_eq!((now.text(), now.number("value-txclock")), ("2", second));
     assert_eq!(ask(&server.http, "GET", "/short", &[], b"").json()[0]["time"], second);
     assert_eq!(at("/long/a", other).text(), "1");
-    // A longer retention does not restore the removed history.
+    // Increasing the retention period does not restore discarded history.
     let longer = b"table short { id : 0x10; retain : forever; };";
     assert_eq!(ask(&server.admin, "PUT", "/admin/schema", &[("If-Match", "*")], longer).status, 200);
     problem(&at("/short/a", first), 410, "history-gone");

@@ -53,7 +53,7 @@ fn nothing_continues_on_the_table_that_has_taken_a_name_over() {
         problem(&send("POST", "/live/never", &[condition], "3"), 412, "stale");
     }
     problem(&send("PUT", "/live/a", &[("If-Match", &etag(times[0]))], "3"), 412, "stale");
-    // A client that has read the new table can write to it, however old its rows are.
+    // A client that has read the new table can write to it, no matter how old the table's rows are.
     written(&send("PUT", "/live/a", &[("Condition-TxClock", &own.to_string())], "3"));
     written(&send("PUT", "/live/b", &[("Condition-TxClock", &deleted.to_string())], "3"));
     written(&send("PUT", "/live/never", &[("Condition-TxClock", &now.to_string())], "3"));

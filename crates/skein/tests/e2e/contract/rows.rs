@@ -368,7 +368,7 @@ fn a_refusal_arrives_also_when_a_large_body_was_on_its_way() {
     let body = vec![b'1'; 8 << 20];
     let refused = connection.ask("PUT", "/no-such-table/a", &[], &body);
     problem(&refused, 404, "table-not-found");
-    // The unread body must not disturb the next request.
+    // The unread body must not affect the next request.
     assert_eq!(connection.ask("GET", "/health/live", &[], b"").status, 200);
 }
 

@@ -1,5 +1,5 @@
-//! Tests of scans: parameters, framing, formats and errors. The module `windows` tests which rows
-//! they select.
+//! Tests of scans: parameters, framing, formats and errors. The `windows` module tests which rows a
+//! scan selects.
 
 use crate::support::shared::{Table, problem, problem_saying, solo};
 use crate::support::wire::Reply;
@@ -287,7 +287,7 @@ fn slices_are_those_of_the_published_hash() {
     let put = |table: &str, key: &str| {
         assert_eq!(solo.ask("PUT", &format!("/table/{table}?key={key}"), &[], "1").status, 200);
     };
-    // Table, key, and the key's slice out of 2, 4, 8 and 16.
+    // Each case lists a table, a key, and the key's slice when there are 2, 4, 8 and 16 slices.
     let published = [
         ("1", "apple", [1, 1, 1, 9]),
         ("1", "banana", [0, 0, 4, 12]),

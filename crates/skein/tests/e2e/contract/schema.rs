@@ -150,7 +150,7 @@ fn a_schemas_mistakes_are_told_with_line_and_caret_and_nothing_changes() {
         assert_eq!(refused["detail"], *wanted, "{text}");
         assert_eq!(own.get_schema().text(), before, "{text}");
     }
-    // All errors are reported at once, each with its line.
+    // All errors are reported together, each with its line number.
     let text = "table a { id : x; };\ntable b { id : 0xg; };\nnonsense;\ntable a { id : 1; };\ntable c { id : 1; };\n";
     let refused = problem(&own.put_schema(text), 400, "invalid-schema");
     let detail = refused["detail"].as_str().unwrap();

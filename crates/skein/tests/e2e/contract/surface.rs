@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 const METHODS: [&str; 6] = ["GET", "HEAD", "PUT", "POST", "PATCH", "DELETE"];
 
-/// All paths and their methods besides OPTIONS, as listed in `docs/http/`.
+/// Every path with its methods (except OPTIONS), as listed in `docs/http/`.
 const DATA: &[(&str, &str)] = &[
     ("/table/{table}", "GET HEAD PUT POST PATCH DELETE"),
     ("/{name}/{key}", "GET HEAD PUT POST PATCH DELETE"),
@@ -370,7 +370,7 @@ fn metrics_count_requests_by_route_method_and_status() {
         assert_eq!(timed, 12);
         assert!(0 < series(&metrics, "skein_process_resident_bytes", &[]));
         assert!(0 < series(&metrics, "skein_log_bytes", &[]));
-        // Each line is a comment or a metric with a number.
+        // Each line is either a comment or a metric with a numeric value.
         for line in metrics.text().lines().filter(|l| !l.is_empty() && !l.starts_with('#')) {
             let value = line.rsplit(' ').next().unwrap();
             assert!(value.parse::<f64>().is_ok(), "{line}");

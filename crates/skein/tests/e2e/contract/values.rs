@@ -198,7 +198,8 @@ fn a_value_has_a_limit_that_the_answer_names() {
     let refused =
         problem_saying(&table.ask("PUT", "big", &[], &format!("{largest} ")), 413, "too-large", "16777216");
     assert_eq!(refused["limit"], 16_777_216);
-    // If the length is not known in advance, the request is rejected at the limit.
+    // If the length is not known in advance, the request is rejected as soon as the body exceeds
+    // the limit.
     let mut body = Vec::new();
     for _ in 0..17 {
         body.extend_from_slice(b"100000\r\n");

@@ -37,8 +37,8 @@ impl Watcher {
         line.trim_end().to_owned()
     }
 
-    /// Returns the next JSON line. Each HTTP chunk contains whole lines, so the other lines hold
-    /// only chunk sizes and can be skipped.
+    /// Returns the next JSON line. Each HTTP chunk contains whole lines, so any non-JSON line is
+    /// just chunk framing and can be skipped.
     fn json(&mut self) -> Value {
         loop {
             let line = self.line();
@@ -48,7 +48,7 @@ impl Watcher {
         }
     }
 
-    /// Returns the next `count` rows and the closed timestamp after them.
+    /// Returns the next `count` rows and the closed timestamp that follows them.
     fn rows(&mut self, count: usize) -> (Vec<Value>, u64) {
         let mut rows = Vec::new();
         loop {

@@ -8,7 +8,7 @@ use serde_json::Value;
 /// A version in a scan response: key, timestamp, value (`null` for a deletion).
 type Version = (Vec<u8>, u64, Value);
 
-/// Keys as written in a parameter, and their bytes, in byte order.
+/// The test keys in byte order, each in its query-parameter form and as raw bytes.
 const KEYS: [(&str, &[u8]); 9] = [
     ("", b""),
     ("a", b"a"),

@@ -285,8 +285,8 @@ fn rules() -> Vec<(String, String)> {
     names.into_iter().zip(expressions).collect()
 }
 
-/// Evaluates an expression of the form `metric{label="value"} > 1` for a peer's metrics. This
-/// replaces Prometheus on machines that do not have it.
+/// Evaluates an expression of the form `metric{label="value"} > 1` against a peer's metrics. This
+/// stands in for Prometheus on machines where it is not installed.
 fn holds(expression: &str, metrics: &str) -> bool {
     let (selector, bound) =
         expression.split_once(" > ").unwrap_or_else(|| panic!("{expression} is too hard"));

@@ -158,7 +158,8 @@ fn a_peer_whose_clock_is_a_year_ahead_leads_nothing_and_gives_no_wrong_times() {
         assert!(is_right(&put(&peers[0], "2")));
         std::thread::sleep(Duration::from_millis(100));
     }
-    // Even when losing another peer forces it to lead, the skewed peer uses the other peers' time.
+    // The skewed peer uses the other peers' time even when the loss of another peer forces it to
+    // lead.
     peers.remove(0).kill();
     for _ in 0..3 {
         assert!(is_right(&put(&peers[0], "3")));

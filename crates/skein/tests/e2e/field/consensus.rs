@@ -16,7 +16,7 @@ struct Cell {
 }
 
 impl Cell {
-    /// Starts a cell with one cohort on all of these hosts.
+    /// Starts a cell with one cohort replicated on all the given hosts.
     fn new(hosts: &[&'static str]) -> (Cell, Vec<Peer>) {
         let addrs = hosts.iter().map(|host| (*host, format!("{}:6278", own_loopback())));
         let cell = Cell { ground: Ground::new(), addrs: addrs.collect() };
@@ -60,7 +60,7 @@ fn copy(from: &Path, to: &Path) {
     assert!(Command::new("cp").arg("-a").args([from, to]).status().unwrap().success());
 }
 
-/// Returns the leader of the only cohort first, then the others.
+/// Reorders the peers so that the leader of the only cohort comes first.
 fn led(mut peers: Vec<Peer>) -> Vec<Peer> {
     let leader = within(|| peers[0].status()["cohorts"][0]["leader"].as_str().map(str::to_owned));
     peers.sort_by_key(|peer| peer.host != leader);
@@ -105,7 +105,7 @@ fn tear(dir: &Path, bytes: usize) {
         let content = fs::read(path).unwrap();
         content.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1)
     };
-    // Skip a new segment, which has little more than its header.
+    // Skip any newly created segment, which contains little more than its header.
     let last = segments.filter(|path| 2000 < written(path)).max().unwrap();
     let (mut content, end) = (fs::read(&last).unwrap(), written(&last));
     content[end - bytes..end].fill(0);
@@ -161,8 +161,8 @@ fn an_older_copy_of_a_directory_does_not_vote_acknowledged_writes_away() {
             other.status()["peers"].as_array()?.iter().filter(|it| it["connected"] == true).count();
         (connected == 3).then_some(())
     });
-    // Give the peers time to record the handshake data, which each does only after the other end
-    // has responded.
+    // Give the peers time to record the handshake data. Each peer records it only after the other
+    // end has responded.
     std::thread::sleep(Duration::from_millis(500));
     other.server.kill();
     write(&leader, 20..120);

@@ -27,7 +27,7 @@ fn assert_healthy(dir: &Path) {
     assert_eq!(doctor.status.code(), Some(0), "{}", said(&doctor));
 }
 
-/// Copies a directory in its current state. A running server may remove files meanwhile.
+/// Copies a directory in its current state. A running server may remove files during the copy.
 fn copy(from: &Path, to: &Path) {
     let copied = Command::new("cp").env("LC_ALL", "C").arg("-a").arg(from).arg(to).output().unwrap();
     let errors = String::from_utf8_lossy(&copied.stderr);
@@ -338,8 +338,8 @@ fn a_flipped_bit_in_a_format_number_is_told_as_damage() {
         let doctor = doctor(&dir);
         let text = said(&doctor);
         assert!(!text.contains("release"), "{file}: {text}");
-        // The damage must be reported even for the log's control file, which has two copies and
-        // needs only one.
+        // Damage must be reported even in the log's control file, although only one of its two
+        // copies is needed.
         assert!(text.contains("damaged"), "{file}: {text}");
         fs::remove_dir_all(&dir).unwrap();
     }

@@ -26,7 +26,7 @@ fn faults() -> &'static PathBuf {
     BUILT.get_or_init(|| {
         let library = PathBuf::from(env!("CARGO_TARGET_TMPDIR")).join("faults.so");
         let source = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/e2e/field/faults.c");
-        // `cc` must be installed, because rustc uses it for linking.
+        // `cc` is always available, because rustc uses it for linking.
         let mut cc = Command::new("cc");
         let built = cc.args(["-O1", "-shared", "-fPIC", "-o"]).arg(&library).args([source, "-ldl"]).output();
         let built = built.unwrap();
@@ -105,8 +105,8 @@ impl Cell {
         std::fs::remove_file(self.ground.path(peer.host).with_extension("disk")).unwrap();
     }
 
-    /// Returns a leader and one other peer. The leader is the cohort's if there is only one cohort,
-    /// and the catalog's otherwise.
+    /// Returns a leader and one other peer. Picks the cohort's leader if there is only one cohort,
+    /// and the catalog's leader otherwise.
     fn leader(&self) -> (&Peer, &Peer) {
         let status = self.peers[0].status();
         let one = status["cohorts"].as_array().unwrap().len() == 1;
@@ -213,8 +213,8 @@ fn a_leader_of_several_cohorts_whose_disk_hangs_hands_over_all_of_them() {
     hands_over_when_its_disk_hangs(8);
 }
 
-/// Shuts a peer down while its disk hangs: the leader or a follower, with or without concurrent
-/// writes.
+/// Shuts down a peer while its disk hangs. The arguments select whether the peer is the leader and
+/// whether there are concurrent writes.
 fn stops_though_its_disk_hangs(leads: bool, is_written: bool) {
     let mut cell = Cell::start(1);
     let at = cell.peers.iter().position(|peer| (peer.host == cell.leader().0.host) == leads).unwrap();
@@ -298,7 +298,7 @@ fn a_disk_that_fails_costs_its_peer_the_leadership_of_all_cohorts() {
 struct SmallDrive(PathBuf);
 
 impl SmallDrive {
-    /// Mounts the file system, or returns the reason that it cannot be mounted.
+    /// Mounts the file system, or returns an error explaining why it cannot be mounted.
     fn mount(at: PathBuf) -> Result<SmallDrive, String> {
         std::fs::create_dir(&at).unwrap();
         let mut mount = Command::new("mount");
@@ -310,7 +310,7 @@ impl SmallDrive {
 
 impl Drop for SmallDrive {
     fn drop(&mut self) {
-        // Use a lazy unmount, because a server may still use the file system.
+        // Use a lazy unmount, because a server may still be using the file system.
         let unmounted = Command::new("umount").arg("-l").arg(&self.0).status();
         if !unmounted.is_ok_and(|status| status.success()) {
             eprintln!("{} stays mounted", self.0.display());

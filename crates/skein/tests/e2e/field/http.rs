@@ -129,8 +129,8 @@ fn a_schema_that_leaves_out_a_table_with_rows_needs_if_match() {
         assert!(!output["detail"].as_str().unwrap().contains("empty ("), "{output}");
         assert_eq!(ask(&server.admin, "GET", "/admin/schema", &[], b"").text(), both);
     }
-    // Permitted: a new name for the same rows, dropping a table without rows, and dropping a table
-    // with `If-Match`.
+    // It is permitted to rename a table, to drop an empty table, and to drop any table if the
+    // request has `If-Match`.
     assert_eq!(put("/admin/schema", &[], "table fields { id: 0x1000; };").status, 200);
     let tag = ask(&server.admin, "GET", "/admin/schema", &[], b"").said("etag").to_owned();
     assert_eq!(put("/admin/schema", &[("If-Match", &tag)], "").status, 200);
@@ -302,7 +302,8 @@ fn clients_of_a_pooling_proxy_do_not_inherit_each_others_identity() {
     problem(&user.ask_in_frame("PUT", "/orders/a", &[], b"2"), 403, "forbidden");
 }
 
-/// Starts nginx as a cache that keeps responses for ten minutes unless they forbid it.
+/// Starts nginx as a cache that keeps responses for ten minutes unless their headers forbid
+/// caching.
 fn caching_nginx(dir: &std::path::Path, behind: &str) -> Option<(Process, String)> {
     let zone = format!("proxy_cache_path {}/cache keys_zone=rows:1m;", dir.display());
     let location = format!(

@@ -336,8 +336,8 @@ fn rows_without_a_key_of_their_own_are_reported() {
     assert_latency(began.elapsed(), Duration::from_secs(8));
     assert_eq!(rows(&place.addr, "0x3").len(), 301);
 
-    // A duplicate key is also detected if its first row was written before the second is read. Rows
-    // that existed before the import do not count as duplicates.
+    // A duplicate key is detected even if the first occurrence has been written by the time the
+    // second is read. Rows that existed before the import do not count as duplicates.
     put(&place.addr, "/table/0x4?key=7", "1");
     let orders: String = (0..400).map(|n| format!("{{\"order\":{},\"n\":{n}}}\n", n % 100)).collect();
     let text = import("0x4", "order", "c.jsonl", &orders, &["--batch", "10"]);
@@ -432,7 +432,7 @@ fn a_new_table_never_gets_the_id_of_rows_or_of_an_earlier_table() {
         assert_eq!(code(&done), 0, "{}", said(&done));
         rows(&place.addr, table).into_keys().collect::<Vec<_>>()
     };
-    // Rows written without a schema. One of them was deleted.
+    // Write rows without a schema, then delete one of them.
     put(&place.addr, "/table/0x1000?key=old", "1");
     put(&place.addr, "/table/0x1001?key=old", "1");
     assert_eq!(http(&place.addr, "DELETE", "/table/0x1001?key=old", &[], "").status, 200);

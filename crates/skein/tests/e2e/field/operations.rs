@@ -1,4 +1,4 @@
-//! Tests of typical administrative tasks after the first setup.
+//! Tests of typical administrative tasks after the initial setup.
 
 use crate::support::peers::{CELL, FIRST, Ground, Peer, SECOND, THIRD};
 use crate::support::start::{Process, Starting, own_loopback};
@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 const FOURTH: &str = "0xFFFFFFFFFFFFFF04";
 const FIFTH: &str = "0xFFFFFFFFFFFFFF05";
 
-/// Runs a command against a peer, without `--yes` and without a terminal. Returns exit code and
+/// Runs a command against a peer, without `--yes` and without a terminal. Returns the exit code and
 /// output.
 fn command(peer: &Peer, words: &[&str]) -> (Option<i32>, String) {
     let output = run(&[words, &["--url", &peer.server.admin]].concat());
@@ -231,8 +231,8 @@ fn a_start_that_fails_leaves_no_directory_behind() {
     Server::start(&["--solo", "--init", "--host", "2", "--cell", CELL], &old).stop();
 }
 
-/// Serves a directory with these flags and without settings from the environment. Returns the
-/// addresses.
+/// Starts a server on `dir` with the given flags, ignoring settings from the environment. Returns
+/// the process and its addresses.
 fn serve(flags: &[&str], dir: &Path) -> (Process, Value) {
     let ready = dir.with_extension("ready");
     let mut serve = skein();

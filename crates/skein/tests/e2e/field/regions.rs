@@ -41,7 +41,7 @@ impl Region<'_> {
         without_settings(command)
     }
 
-    /// Runs a command on the cell's own machine, which works while the region is cut off.
+    /// Runs a command on the cell's own machine, so that it works even while the region is cut off.
     fn run(&self, words: &[&str]) -> std::io::Result<Output> {
         Region::binary(self.nets, self.number).args(words).env("SKEIN_DIR", &self.dir).output()
     }

@@ -1,4 +1,4 @@
-//! Tests that deleted rows free their disk space.
+//! Tests that deleting rows frees their disk space.
 
 use crate::support::small_disk::SmallDisk;
 use crate::support::wire::{Reply, ask};

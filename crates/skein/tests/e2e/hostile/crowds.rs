@@ -1,4 +1,4 @@
-//! Many concurrent clients that are idle, slow, or send too much.
+//! Tests with many concurrent clients that sit idle, send slowly or send too much.
 
 use crate::hostile::{sound, unharmed};
 use crate::support::Server;
@@ -7,7 +7,7 @@ use crate::support::wire::{Connection, ask};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use std::time::Duration;
 
-/// Number of idle connections. Both sides need a file descriptor for each.
+/// The number of idle connections. Each needs a file descriptor in both the client and the server.
 const IDLE: usize = 2000;
 
 /// Raises the open file limit for this process and its children.
@@ -69,13 +69,13 @@ fn bodies_that_want_more_than_the_memory_budget_are_turned_away() {
             let mut sender = Connection::open(&server.http);
             let head =
                 format!("PUT /table/0x1?key=k{i} HTTP/1.1\r\nHost: x\r\nContent-Length: {}\r\n\r\n", 4 << 20);
-            // The server closes a rejected connection without reading the rest.
+            // The server closes a rejected connection without reading the rest of the request.
             let _ = sender.send(head.as_bytes()).and_then(|()| sender.send(&part));
             sender
         })
         .collect();
-    // Together the clients send 200 MiB and announce 400 MiB. The allocator may retain the memory
-    // of rejected requests for a while, but it must not accumulate.
+    // In total, the clients send 200 MiB of a declared 400 MiB. The allocator may retain the memory
+    // of rejected requests for a while, but that memory must not accumulate.
     let resident = server.resident_bytes();
     assert!(resident < 240 << 20, "{resident} bytes for bodies that never end");
     // Reads still succeed, because they do not need the memory that these clients hold.

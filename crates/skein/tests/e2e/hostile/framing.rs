@@ -10,7 +10,7 @@ fn smuggled(table: &Table) -> String {
     format!("PUT {} HTTP/1.1\r\nHost: x\r\nContent-Length: 1\r\n\r\n1", table.row("smuggled"))
 }
 
-/// Sends these bytes and returns all responses until the connection ends.
+/// Sends `bytes` and returns all responses received before the connection closes.
 fn replies_to(table: &Table, bytes: &[u8]) -> Vec<Reply> {
     let mut connection = Connection::open(&table.solo.server.http);
     let _ = connection.send(bytes);
@@ -201,8 +201,9 @@ fn the_body_of_a_refused_request_is_never_taken_for_the_next_one() {
 #[test]
 fn a_body_that_no_handler_reads_does_not_affect_the_next_request() {
     let table = Table::new();
-    // Behind a proxy, the two requests come from different clients. The line that looks like a
-    // request with a fragment is beyond the server's first read.
+    // Behind a proxy, the two requests would come from different clients. The body contains a line
+    // that resembles a request with a URL fragment, placed too far in for the server's first read
+    // to include it.
     let body = format!("{}\nGET /a#b HTTP/1.1\r\n", "x".repeat(9000));
     let mut pooled = Connection::open(&table.solo.server.http);
     pooled.send(&[&head("GET", "/health/live", &[], body.as_bytes()), body.as_bytes()].concat()).unwrap();

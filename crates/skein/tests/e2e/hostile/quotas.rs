@@ -1,7 +1,7 @@
 //! Tests that neither unauthenticated clients nor a single user can starve others of memory or
 //! connections.
 //!
-//! The servers have the smallest budget, which leaves 64 MiB for requests.
+//! The servers run with the minimum memory budget, which leaves 64 MiB for requests.
 
 use crate::hostile::crowds::allow_open_files;
 use crate::support::locked::{Locked, bearer};
@@ -24,7 +24,7 @@ fn flood(addr: &str, count: usize, bytes: &[u8]) -> Vec<Connection> {
     (0..count).map(open).collect()
 }
 
-/// Checks that a user can write and read a value of this size, and scan.
+/// Checks that a user can write a value of `size` bytes, read it back, and run a scan.
 #[track_caller]
 fn assert_served(cell: &Locked, token: &str, size: usize) {
     let value = format!("\"{}\"", "x".repeat(size));

@@ -25,7 +25,7 @@ pub struct Cells {
     /// Each user's `Authorization` header value.
     tokens: Vec<(&'static str, String)>,
     /// A persistent connection to the main cell's data port. Without it, a long run would exhaust
-    /// the ports.
+    /// the ephemeral ports.
     connection: Option<Connection>,
     requests: u64,
     pub renamed: BTreeSet<Table>,

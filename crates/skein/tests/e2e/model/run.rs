@@ -205,7 +205,8 @@ impl Run {
             .extend(rows.flat_map(|(key, row)| row.properties(key.0)).map(|property| (operation, property)));
     }
 
-    /// Compares all reads of these tables, except those that would extend a short sliding TTL.
+    /// Checks every kind of read on these tables against the model, except reads that would extend
+    /// a short sliding TTL.
     fn compare(&mut self, tables: &[Table]) {
         for table in BTreeSet::from_iter(tables.iter().copied()) {
             if table == Table::Cache {

@@ -21,7 +21,7 @@ pub enum Step {
     /// Deletes a half-open key range.
     DeleteRange(Table, u8, u8),
     Rewind(Table, usize),
-    /// Resumes the table's watch, and compares what it has delivered so far.
+    /// Resumes the table's watch, and compares the rows delivered so far with the model.
     Watch(Table),
     /// Waits until the triggers have seen the newest versions.
     Triggers,

@@ -50,7 +50,7 @@ impl Locked {
         (output.status.success(), text(&output.stdout), text(&output.stderr))
     }
 
-    /// Adds a user with these permissions, and returns its token.
+    /// Adds a user with the given permissions, and returns the user's token.
     pub fn user(&self, name: &str, may: &str) -> String {
         let (done, token, trouble) = self.command(&["add", name, "--grant", may]);
         assert!(done, "{trouble}");

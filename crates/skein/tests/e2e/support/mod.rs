@@ -53,7 +53,7 @@ pub fn run(args: &[&str]) -> Output {
     skein().args(args).output().unwrap()
 }
 
-/// Runs the binary to completion with this standard input.
+/// Runs the binary to completion, feeding `input` to its standard input.
 pub fn run_with_input(args: &[&str], input: &[u8]) -> Output {
     let mut child = skein()
         .args(args)
@@ -135,7 +135,7 @@ impl Server {
         0.0 < self.metric(&format!("skein_alerts{{name=\"{alert}\"}}"))
     }
 
-    /// Returns the output on standard error so far.
+    /// Returns everything written to standard error so far.
     pub fn complaints(&self) -> String {
         self.complaints.lock().unwrap().clone()
     }
@@ -166,7 +166,7 @@ impl Server {
         line.trim().strip_suffix(" kB").unwrap().trim().parse::<u64>().unwrap() << 10
     }
 
-    /// Waits for a line on standard output with this prefix.
+    /// Waits until the server prints a line beginning with `start` to standard output.
     pub fn wait_for_line(&self, start: &str) -> String {
         let deadline = Instant::now() + PATIENCE;
         loop {

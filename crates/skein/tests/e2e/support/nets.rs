@@ -24,7 +24,7 @@ fn ip(args: &str) -> Result<(), String> {
 }
 
 impl Nets {
-    /// Creates the namespaces, or returns the reason that they cannot be created.
+    /// Creates the namespaces, or returns an error explaining why they cannot be created.
     pub fn new(peers: usize) -> Result<Nets, String> {
         let (process, number) = (std::process::id(), MADE.fetch_add(1, Ordering::Relaxed));
         let subnet = (process + 125 * number) % 250;

@@ -155,7 +155,7 @@ pub fn problem(reply: &Reply, status: u16, kind: &str) -> serde_json::Value {
     json
 }
 
-/// Like [`problem`]. The `detail` must also contain this text.
+/// Like [`problem`], but also checks that `detail` contains `text`.
 pub fn problem_saying(reply: &Reply, status: u16, kind: &str, text: &str) -> serde_json::Value {
     let json = problem(reply, status, kind);
     let detail = json["detail"].as_str().unwrap();

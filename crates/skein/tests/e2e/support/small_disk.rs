@@ -15,7 +15,7 @@ pub struct SmallDisk {
 }
 
 impl SmallDisk {
-    /// Mounts the file system, or returns the reason that it cannot be mounted.
+    /// Mounts the file system, or returns an error explaining why it cannot be mounted.
     pub fn mount() -> Result<SmallDisk, String> {
         let root = tempfile::tempdir().unwrap();
         let size = format!("size={DISK_BYTES}");
@@ -29,7 +29,7 @@ impl SmallDisk {
         self.root.path().join(name)
     }
 
-    /// Consumes `bytes` of space, or all remaining space if there is less.
+    /// Consumes `bytes` of space, or fills the disk if less than that is free.
     pub fn fill(&self, bytes: u64) {
         let mut file = File::options().append(true).create(true).open(self.path("filler")).unwrap();
         let piece = [7u8; 64 << 10];
@@ -62,7 +62,7 @@ impl SmallDisk {
 
 impl Drop for SmallDisk {
     fn drop(&mut self) {
-        // Use a lazy unmount, because a failed test may still have a server on the disk.
+        // Use a lazy unmount, because a server from a failed test may still be using the disk.
         let unmounted = Command::new("umount").arg("-l").arg(self.root.path()).output();
         if !unmounted.as_ref().is_ok_and(|output| output.status.success()) {
             eprintln!("{} stays mounted: {unmounted:?}", self.root.path().display());

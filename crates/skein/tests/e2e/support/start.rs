@@ -137,7 +137,7 @@ impl Starting {
                 })
             }
             Err(status) => {
-                // The process has closed its pipe, so the thread ends.
+                // The process has closed its pipe, so the reader thread will exit.
                 self.reader.join().unwrap();
                 let said = std::mem::take(&mut *self.complaints.lock().unwrap());
                 Err(Refused { status, said })

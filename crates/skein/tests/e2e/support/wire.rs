@@ -12,7 +12,7 @@ use std::time::Duration;
 pub struct Reply {
     /// The HTTP status.
     pub status: u16,
-    /// Headers in the received order, with lower-case names.
+    /// Headers in the order received, with lower-case names.
     pub headers: Vec<(String, String)>,
     /// The body without its framing.
     pub body: Vec<u8>,
@@ -85,8 +85,8 @@ impl Connection {
         Connection { stream, buffer: Vec::new(), forgiving: false }
     }
 
-    /// Connects with a timeout of `patience`. The same timeout applies to reads, where expiry is
-    /// treated as a closed connection.
+    /// Connects with a timeout of `patience`. The same timeout applies to reads, and a read that
+    /// times out is treated as a closed connection.
     pub fn try_open(addr: &str, patience: Duration) -> io::Result<Connection> {
         let addr = addr.parse().map_err(io::Error::other)?;
         let stream = TcpStream::connect_timeout(&addr, patience)?;
@@ -265,8 +265,8 @@ pub fn ask(addr: &str, method: &str, target: &str, headers: &[(&str, &str)], bod
     Connection::open(addr).ask(method, target, headers, body)
 }
 
-/// Sends these bytes, closes the sending side, and returns the response. `None` if the server
-/// closes without one.
+/// Sends `bytes`, half-closes the connection, and returns the response. Returns `None` if the
+/// server closes the connection without responding.
 pub fn say(addr: &str, bytes: &[u8]) -> Option<Reply> {
     let mut connection = Connection::open(addr);
     // Ignore send errors, because a server that closes the connection early has still sent its

@@ -45,7 +45,7 @@ enum Fault {
     Pause,
     /// All messages to and from the peer are lost.
     CutOff,
-    /// All messages from the peer to this other peer are lost.
+    /// All messages from the faulty peer to the peer with the given index are lost.
     Deaf(usize),
     /// The peer is shut down gracefully, and restarts with the binary under test.
     Upgrade,

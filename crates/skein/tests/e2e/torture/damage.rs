@@ -23,7 +23,7 @@ const CASES: u64 = 40;
 /// mistake for a torn write if it is damaged.
 const LAST: &str = "last";
 
-/// The directory of a stopped server, and the responses that it must return.
+/// A stopped server's directory, and the responses expected from a server started on it.
 struct Original {
     root: tempfile::TempDir,
     versions: History,
@@ -232,8 +232,8 @@ fn judge(original: &Original, dir: &Path, damaged: &Path, what: &str) -> Verdict
     Verdict::Reported
 }
 
-/// Whether a text names the damaged file: by its path, by directory and file name, or by the tree
-/// of a table.
+/// Whether `text` identifies the damaged file by its path, by its directory and file name, or, for
+/// a table file, by its tree.
 fn names(text: &str, dir: &Path, file: &Path) -> bool {
     let says = |path: &Path| text.contains(path.to_str().unwrap());
     if file.starts_with("cohorts") {
@@ -303,7 +303,7 @@ fn question(original: &Original, server: &Server, what: &str) -> Vec<String> {
     reported
 }
 
-/// Removes the last write from the result. It may be missing, but if it exists, it must be
+/// Removes the last write from `found`. That write may be missing, but if present it must be
 /// unchanged.
 fn check_last(original: &Original, found: &mut History, what: &str) {
     let Some((row, time, value)) = &original.last else { return };

@@ -1,5 +1,5 @@
-//! A simulated disk in memory that loses unsynced data at a power failure. It is deterministic: the
-//! caller passes the random numbers.
+//! A simulated in-memory disk that loses unsynced data on power failure. It is deterministic,
+//! because the caller supplies the random number generator.
 //!
 //! It models the worst behaviour allowed for a file system that preserves the order of directory
 //! changes. A prefix of these changes survives, including at least all changes before the last sync
@@ -56,7 +56,7 @@ impl Names {
 struct File {
     bytes: Vec<u8>,
     synced: Vec<u8>,
-    /// Numbers of the sectors written since the last sync.
+    /// The indices of the sectors written since the last sync.
     unsynced: BTreeSet<usize>,
 }
 

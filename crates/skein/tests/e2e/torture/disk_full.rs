@@ -37,7 +37,7 @@ fn a_full_disk_refuses_writes_whole_goes_on_reading_and_recovers() {
     let mut load = Load { value_bytes_max: 30_000, disk_may_fill: true, ..Load::default() };
     let mut ledger = Ledger::default();
 
-    // Fill the disk down to the reserve by writing rows.
+    // Write rows until only the reserved space is left.
     disk.fill(22 * MIB);
     work(&server, &mut load, &mut ledger, &mut rng, |load| 60 <= load.full.load(Ordering::Relaxed), || {});
     assert!(0 < load.acknowledged.load(Ordering::Relaxed));

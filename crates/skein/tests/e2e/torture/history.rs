@@ -5,7 +5,7 @@ use serde::Deserialize;
 use serde_json::value::RawValue;
 use std::collections::BTreeMap;
 
-/// A table, as written in a path, and a key.
+/// A table identifier in its URL path form, and a key.
 pub type Row = (&'static str, String);
 /// A row's versions, by timestamp. `None` represents a deletion.
 pub type Versions = BTreeMap<u64, Option<String>>;

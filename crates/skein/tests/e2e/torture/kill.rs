@@ -1,5 +1,5 @@
 //! Torture test with `kill -9` under load, during startup and during shutdown. Acknowledged writes
-//! survive, and all others are complete or absent.
+//! must survive, and every other write must be applied either completely or not at all.
 
 use crate::support::start::{Starting, try_start};
 use crate::support::wire::Connection;
@@ -37,8 +37,8 @@ fn whatever_a_power_failure_meets_acknowledged_writes_stay_though_all_that_was_n
     eprintln!("{lost} sectors and changes of names were lost");
 }
 
-/// Repeatedly kills the server, under load and during startup. After each kill, `befalls` can
-/// damage the disk. Then checks all contents.
+/// Repeatedly kills the server, under load and during startup. After each kill, calls `befalls`,
+/// which may damage the disk, and then checks all stored data.
 fn die_again_and_again(dir: &Path, rng: &mut Rng, mut befalls: impl FnMut(&mut Rng)) {
     let kills = number_from_environment("SKEIN_KILLS").unwrap_or(4);
     let mut server = serve_new(&FLAGS, dir);

@@ -1,4 +1,4 @@
-//! Records all requests and responses, and compares them with the contents of the server.
+//! Records all requests and responses, and compares them with the data stored on the server.
 
 use crate::torture::history::{History, Row, Versions, newest, version_at};
 use crate::torture::rng::Rng;
@@ -103,7 +103,8 @@ pub fn first_difference(found: &History, wanted: &History) -> Option<(Row, Strin
 /// Generates a value of roughly `bytes` bytes that embeds its row and attempt number.
 pub fn value_of(number: u64, row: &Row, bytes: usize) -> String {
     const LETTERS: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
-    // Use random letters. Tables are compressed, so other text would hardly fill a disk.
+    // Use random letters, because tables are compressed and repetitive text would take up very
+    // little disk space.
     let mut rng = Rng::of(number);
     let mut pad = String::with_capacity(bytes + 8);
     while pad.len() < bytes {
@@ -266,7 +267,7 @@ mod tests {
         refuses(WriteCertainty::Committed(7), |_, h| {
             drop(h.insert(("0x2", "c".into()), Versions::from([(7, None)])))
         });
-        // A read that found no row, although it was written at that time.
+        // A read that found no row, even though the row had been written at the read timestamp.
         let read = Seen { row: ("0x1", "a".into()), at: 7, time: 0 };
         refuses(WriteCertainty::Committed(7), |ledger, _| ledger.seen.push(read));
         // A second transaction with the same timestamp.

@@ -31,7 +31,7 @@ pub fn assert_healthy(dir: &Path) {
     assert_eq!(doctor.status.code(), Some(0), "{}: {}", dir.display(), said(&doctor));
 }
 
-/// Number of rows in each table that only one client writes.
+/// The number of private rows per client in each table. No other client writes to them.
 const OWN_ROWS: u64 = 12;
 /// Number of rows in each table that all clients write.
 const HOT_ROWS: u64 = 4;
@@ -226,8 +226,8 @@ impl<'a> Client<'a> {
         }
         let known = changes.iter().filter_map(|change| self.own.get(&change.row)).max().copied();
         let condition = known.filter(|_| method != "POST" && self.rng.percent(20));
-        // A single deletion leaves no value, so its outcome can be determined only by a transaction
-        // ID.
+        // A single-row deletion leaves no value behind, so its outcome can be determined only from
+        // its transaction ID.
         let named = method == "DELETE" || self.rng.percent(50);
         let id = named.then(|| format!("{:x}{number:08x}", self.rng.next() | 1 << 63));
         Attempt { number, id, method, condition, changes, fate: WriteCertainty::Unknown }

@@ -38,7 +38,7 @@ struct Drive {
 }
 
 impl Mounted {
-    /// Mounts an empty disk, or returns the reason that it cannot be mounted.
+    /// Mounts an empty disk, or returns an error explaining why it cannot be mounted.
     pub fn new() -> io::Result<Mounted> {
         let drive = Drive { disk: Arc::new(Mutex::new(Disk::new())), read_only: Arc::default() };
         let root = tempfile::tempdir()?;

@@ -8,8 +8,9 @@ use std::time::Instant;
 /// Adds a permit to the queue's semaphore when an arrival is due, and closes the semaphore at the
 /// end of the run.
 ///
-/// It uses its own thread, which sleeps in the kernel. The runtime's timers would round each wait
-/// up to a full millisecond, longer than most responses take. The thread ends with the run.
+/// The pacer runs on a dedicated thread that sleeps in the kernel, because the runtime's timers
+/// would round each wait up to a full millisecond, which is longer than most responses take. The
+/// thread exits when the run ends.
 ///
 /// # Errors
 ///

@@ -19,8 +19,8 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 ///
 /// # Errors
 ///
-/// Returns the errors of [`Target::connect`], and [`BenchError::Prefill`] if a request failed. A
-/// client stops at its first failure, so that a dead server does not get a request for every row.
+/// Returns any error from [`Target::connect`], or [`BenchError::Prefill`] if a request fails. Each
+/// client stops at its first failure, to avoid sending a dead server a request for every row.
 pub async fn prefill<T: Target>(
     target: &T,
     keys: u64,

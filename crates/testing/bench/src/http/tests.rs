@@ -2,8 +2,8 @@ use super::*;
 use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
 
-/// A server with one script per connection. A script is a list of responses, after which the server
-/// closes the connection. Returns the requests that it has read.
+/// Starts a server that follows one script per connection: it sends the script's responses in
+/// order, then closes the connection. The server task returns the requests that it has read.
 async fn scripted(scripts: Vec<Vec<&'static str>>) -> (HttpTarget, JoinHandle<Vec<String>>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let target = HttpTarget::at(listener.local_addr().unwrap(), "h", "0x1");

@@ -40,7 +40,8 @@ impl EchoServer {
 }
 
 async fn serve(listener: std::net::TcpListener, mut stopped: oneshot::Receiver<()>) {
-    // Without a listener, connections are refused and the run reports that.
+    // If the listener cannot be set up, connections are refused, so the run still reports a
+    // failure.
     let Ok(listener) = tokio::net::TcpListener::from_std(listener) else { return };
     loop {
         tokio::select! {

@@ -19,7 +19,8 @@ pub struct HelloServer {
 }
 
 impl HelloServer {
-    /// Starts the server on a free loopback port. Each response is 200 with `body` as JSON.
+    /// Starts the server on a free loopback port. Every response has status 200 and `body` as its
+    /// JSON body.
     ///
     /// # Errors
     ///
@@ -48,7 +49,8 @@ pub(super) fn listen(what: &'static str) -> Result<(std::net::TcpListener, Socke
 }
 
 async fn serve(listener: std::net::TcpListener, body: Bytes, mut stopped: oneshot::Receiver<()>) {
-    // Without a listener, connections are refused and the run reports that.
+    // If the listener cannot be set up, connections are refused, so the run still reports a
+    // failure.
     let Ok(listener) = tokio::net::TcpListener::from_std(listener) else { return };
     loop {
         let stream = tokio::select! {

@@ -4,7 +4,7 @@ use crate::rng::Rng;
 /// Head and body of each complete response.
 type Answers = Vec<(Head, Vec<u8>)>;
 
-/// Reads `stream` in the given pieces, like a connection: bytes that are not consumed stay in the
+/// Parses `stream` in the given pieces. As on a real connection, unconsumed bytes stay in the
 /// buffer.
 fn read_all<'a>(
     pieces: impl IntoIterator<Item = &'a [u8]>,

@@ -57,7 +57,7 @@ impl Connection {
 #[derive(Debug)]
 #[repr(C, align(64))]
 pub(super) struct Connections {
-    /// Used slots come first, the others are [`NO_PEER`].
+    /// Used slots come first, and the remaining slots hold [`NO_PEER`].
     peers: [u32; INLINE],
     /// Additional connections when the inline slots are full.
     #[expect(clippy::box_collection, reason = "every peer has one, and hardly any needs it")]

@@ -107,8 +107,8 @@ impl<P: Protocol> Traffic<P> {
         self.wheel.push(at, Pending { to, from, connection, kind, message });
     }
 
-    /// Receives a message from its connection; `false` if it is lost, which the sender detects
-    /// later.
+    /// Receives a message from its connection. Returns `false` if the message is lost, in which
+    /// case the sender detects the loss later.
     pub(super) fn take(&mut self, from: Node, to: Node, connection: u32, opens: bool) -> bool {
         if let Some(wait) = self.silence_after(from, to) {
             self.counters.lost += 1;

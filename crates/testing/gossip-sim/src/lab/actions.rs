@@ -347,7 +347,7 @@ mod tests {
     #[test]
     fn what_counts_on_becomes_one_action() {
         assert_eq!(actions("a.a.t500.t500.bA.m.m.h.h2.kA").to_string(), "a2.t1000.bA.m2.h3.kA");
-        // Two kills of 50 % each are not the same as one of 100 %.
+        // Killing 50% of the peers twice is not the same as killing 100% once.
         assert_eq!(actions("K50.K50").to_string(), "K50.K50");
         assert_eq!(actions("").as_slice(), []);
     }

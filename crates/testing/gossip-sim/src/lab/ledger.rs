@@ -81,7 +81,7 @@ pub(super) struct LedgerBroadcast {
     pub number: u64,
     pub origin: Node,
     pub at: Time,
-    /// The number of other peers that were up at that time.
+    /// The number of other peers that were up when the broadcast was sent.
     pub expected: u32,
     /// The deliveries, by peer.
     pub got: Vec<Option<Got>>,

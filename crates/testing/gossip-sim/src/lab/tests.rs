@@ -43,7 +43,7 @@ fn playing_in_small_steps_and_rewinding_give_the_state_that_a_replay_gives() {
         let beginning = words[..kept].join(".");
         assert_eq!(sessions.view(&ask(&beginning)).unwrap(), view(&beginning), "{beginning}");
     }
-    // Rewinds to the middle of a wait, and forward again.
+    // Rewind to the middle of a wait, then play forward again.
     let before = view(STORY);
     sessions.view(&ask("a8.t1234")).unwrap();
     assert_eq!(sessions.view(&ask(STORY)).unwrap(), before);

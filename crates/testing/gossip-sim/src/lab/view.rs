@@ -113,7 +113,7 @@ pub struct BroadcastView {
     pub reached: usize,
     /// The number of peers that were up when the broadcast was sent, excluding the origin.
     pub expected: u32,
-    /// The number of copies of the payload that have arrived or were lost.
+    /// The number of copies of the payload that have either arrived or been lost.
     pub payloads: u64,
     /// Relative message redundancy: payloads per peer reached, minus one; 0 until a peer is
     /// reached.
@@ -204,7 +204,7 @@ fn peers(world: &LabWorld, shown: Option<&LedgerBroadcast>) -> Vec<PeerView> {
     .collect()
 }
 
-/// Every link once, with the directions in which it forwards broadcasts.
+/// Lists each link once, along with the directions in which it forwards broadcasts.
 fn edges(world: &LabWorld, peers: &[PeerView], origin: Option<PeerNo>) -> Vec<(u16, u16, u8)> {
     let mut ends: Vec<(u16, u16, u8)> = Vec::new();
     for (at, peer) in world.peers().enumerate() {

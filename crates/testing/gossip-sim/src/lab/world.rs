@@ -16,7 +16,7 @@ use skein_model::splitmix::mix;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The maximum number of events in a session; they take a few seconds to simulate.
+/// The maximum number of events in a session. Simulating this many takes a few seconds.
 pub const EVENTS_MAX: u64 = 30_000_000;
 /// The maximum simulated time of a session.
 const TIME_MAX: Duration = Duration::from_secs(3600);
@@ -155,7 +155,7 @@ impl LabWorld {
         Ok(())
     }
 
-    /// The address of a random live peer, through which a new one joins.
+    /// The address of a random live peer, for a new peer to join through.
     fn contact(&mut self) -> Vec<Addr> {
         let live: Vec<Node> = self.sim.live().map(|(node, _)| node).collect();
         if live.is_empty() {

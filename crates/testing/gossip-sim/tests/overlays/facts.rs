@@ -1,5 +1,5 @@
-//! Tests the propagation of node attributes and settings, using real membership and broadcasts on a
-//! lossy network.
+//! Tests the propagation of node attributes and settings, running the production membership and
+//! broadcast code on a lossy simulated network.
 
 use skein_gossip::facts::Facts;
 use skein_gossip::io::Input;
@@ -19,7 +19,7 @@ fn facts(cluster: &Cluster) -> impl Iterator<Item = (Node, &Facts)> {
     cluster.sim.live().map(|(node, peer)| (node, peer.node.facts()))
 }
 
-/// The time until all live peers have equal node attributes.
+/// The time until all live peers agree on the node attributes.
 fn agreed(cluster: &mut Cluster, within: Duration) -> Option<Duration> {
     cluster.run_while_not(Duration::from_millis(100), within, |cluster| {
         let sums = cluster.sim.live().next().map(|(_, peer)| peer.node.facts().sums());

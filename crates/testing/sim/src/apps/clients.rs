@@ -1,4 +1,4 @@
-//! Clients that call handlers, send events, and write the table with the triggers.
+//! Clients that call handlers, send events, and write to the table that has triggers.
 
 use super::{APP, Asked, Json, Ledger, NOTES, PAIR, STOCKS, Site, pause, soon, value_of};
 use crate::machine::EPOCH_MICROS;
@@ -165,7 +165,8 @@ impl Site {
         ledger.asked[position].answers[sending] = Some(response);
     }
 
-    /// A value for the table with the triggers. Some are too large to be copied into their events.
+    /// Generates a value for the table that has triggers. Some values are too large to be copied
+    /// into their trigger events.
     fn draw_note(&self, rng: &mut Rng) -> Json {
         let padding = "x".repeat(if rng.one_in(16) { RowChange::COPIED_BYTES_MAX } else { 0 });
         json!({ "mark": rng.draw() >> 16, "fires": self.ledger.borrow().has_triggers, "padding": padding })

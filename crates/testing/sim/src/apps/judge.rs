@@ -168,9 +168,9 @@ impl Evidence {
         Ok(())
     }
 
-    /// Checks that the calls that increment the pair count from 1 without gaps. A reader must see
-    /// two values that existed together, and neither may be older than what was acknowledged before
-    /// the read began.
+    /// Checks that the calls that increment the pair produce 1, 2, 3 and so on, without gaps. A
+    /// reader must see two values that existed at the same time, and neither may be older than what
+    /// was acknowledged before the read began.
     fn check_pair(&self, ledger: &Ledger, effects: &Effects) -> Result<(), String> {
         let raised = |asked: &Asked| {
             let (data, is_raise) = (asked.data(), asked.request.name == "raise");
@@ -233,8 +233,8 @@ impl Evidence {
     }
 }
 
-/// Checks that an undelayed event takes effect after all events with the same key that were
-/// acknowledged before it was sent.
+/// Checks event ordering for each key: if event A was acknowledged before an undelayed event B was
+/// sent, B must take effect after A.
 fn check_event_order(ledger: &Ledger, effects: &Effects, tally: &mut Tally) -> Result<(), String> {
     let effect_time = |asked: &Asked| {
         let CallRequest { name, key, mode, .. } = &asked.request;

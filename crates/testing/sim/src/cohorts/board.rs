@@ -77,7 +77,7 @@ impl Board {
         hosts.iter().filter_map(replica).collect()
     }
 
-    /// The target members of a cohort; `None` while one of them has not joined.
+    /// The target members of a cohort, or `None` until all of them have joined.
     pub fn wanted(&self, cohort: usize) -> Option<BTreeSet<ReplicaAddr>> {
         let hosts = match self.atlas.cohorts.get(cohort)? {
             Cohort::Moving { target, .. } => target,
@@ -116,7 +116,7 @@ impl Board {
         }
     }
 
-    /// The leader of a cohort has seen the new target, so the move begins.
+    /// Records that the cohort's leader has seen the new target, which starts the move.
     pub fn seen(&mut self, cohort: usize) {
         if let Some(Cohort::Issuing { origin, target }) = self.atlas.cohorts.get(cohort).cloned() {
             self.change(cohort, Cohort::Moving { origin, target });

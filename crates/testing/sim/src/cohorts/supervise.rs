@@ -1,5 +1,5 @@
-//! Opens the replicas that a peer needs, reconciles the members of the cohorts it leads, and
-//! removes the other replicas.
+//! Opens the replicas that a peer needs, removes those that it no longer needs, and reconciles the
+//! membership of the cohorts that it leads.
 
 use super::requests::{Link, room};
 use super::{CHECKPOINT_BYTES, Inner, locked};

@@ -42,7 +42,7 @@ fn numbers(row: &ScanRow, member: &str) -> BTreeSet<u64> {
 }
 
 impl DataSite {
-    /// Writes a batch, or one row several times at once.
+    /// Writes a batch, or issues several concurrent writes to one row.
     pub(super) async fn write_documents(&self, rng: &mut Rng) -> Result<(), RequestError> {
         let (first, id_from_client) = (rng.below(ROWS), rng.one_in(3));
         let batches: Vec<Vec<RowOp>> = match rng.one_in(2) {

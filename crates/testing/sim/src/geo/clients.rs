@@ -1,5 +1,5 @@
-//! The simulated clients of one cell in a replication group. Each value is written once, so it
-//! identifies its write.
+//! The simulated clients of one cell in a replication group. Each value is written only once, so a
+//! value identifies the write that produced it.
 
 use super::stage::{CARTS, OFFERS, ORDERS, Stage, TABLES, TICK_MICROS};
 use crate::system::Trouble;
@@ -36,8 +36,8 @@ pub struct ClientWrite {
     pub is_adopted: bool,
     /// When the write was reported as replicated to a second cell.
     pub copied_at: Option<u64>,
-    /// The reads of the write's first row that waited for the write, each with its region and
-    /// timestamp.
+    /// The region and timestamp of each read that waited for this write before reading the write's
+    /// first row.
     pub promised: Vec<(usize, TxClock)>,
 }
 

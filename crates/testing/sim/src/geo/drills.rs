@@ -1,5 +1,5 @@
-//! Drills: short geo-replication scenarios without background clients. Each makes a few writes, and
-//! checks one guarantee with its time limit.
+//! Drills: short geo-replication scenarios without background clients. Each makes a few writes and
+//! checks that one guarantee is met within its time limit.
 
 use super::ending::{HeldRows, equal_heads, heads};
 use super::stage::{Act, CARTS, Drill, GROUP, ORDERS, Stage, soon};
@@ -209,9 +209,9 @@ impl Stage {
         Ok(())
     }
 
-    /// Tests conflict resolution between two writes with equal timestamps. Both use the same future
-    /// condition timestamp, and each is assigned the next timestamp after it because the clock has
-    /// only just reached it.
+    /// Tests conflict resolution between two writes with equal timestamps. Both writes use the same
+    /// future condition timestamp. The clock has only just reached that timestamp, so both are
+    /// assigned the timestamp immediately after it.
     async fn tie(&self) -> Result<(), String> {
         self.isolate(0);
         let tie = async || {
@@ -282,7 +282,7 @@ impl Stage {
         self.everywhere(&writes.take()).await.map(drop)
     }
 
-    /// A write waits for replication while one cell is cut off.
+    /// Tests a write that waits for replication while one cell is cut off.
     async fn quorum(&self) -> Result<(), String> {
         let away = 1 + self.draw(2) as usize;
         self.isolate(away);

@@ -32,7 +32,7 @@ pub struct Remains {
     /// `None` if the history is incomplete.
     pub versions: Option<HeldRows>,
     pub conflicts: Vec<Conflict>,
-    /// The listed divergent writes by origin and hash of their key, with their values.
+    /// The values of the divergent writes that the cell lists, keyed by origin and row key hash.
     pub divergent_writes: BTreeMap<(Origin, u64), Option<Bytes>>,
 }
 

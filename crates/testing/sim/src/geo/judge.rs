@@ -181,8 +181,9 @@ impl Judge<'_> {
         Ok(())
     }
 
-    /// Checks that only a failover causes divergent writes, and only among writes that it did not
-    /// report as replicated. The last divergent write of each row must be listed with its value.
+    /// Checks that divergent writes arise only from a failover, and only among writes that the
+    /// failover did not report as replicated. The last divergent write to each row must be listed
+    /// with its value.
     fn divergent_writes(&self) -> Result<(), String> {
         let facts = self.stage.facts.borrow();
         for (row, writes) in &self.rows {
@@ -231,16 +232,16 @@ impl Judge<'_> {
         })
     }
 
-    /// Checks that each version is a client's write, and that it appears once, after its origin
-    /// timestamp and after the versions with lesser origins.
+    /// Checks that each version comes from a client's write, appears only once, and is ordered
+    /// after both its origin timestamp and all versions with lower origins.
     fn histories(&self, cell: &Remains, versions: &HeldRows) -> Result<(), String> {
         let site = self.stage.regions[cell.region].site.get();
         for (row, versions) in versions {
             let is_listed = |it: &Held| cell.divergent_writes.contains_key(&(it.origin, xxh3_64(&row.key)));
             for (at, version) in versions.iter().enumerate() {
                 let before = at.checked_sub(1).map(|at| &versions[at]);
-                // A full sync also copies the deletion with which another cell has replaced a
-                // divergent write.
+                // If another cell has replaced a divergent write with a deletion, a full sync
+                // copies that deletion too.
                 let is_copied_removal =
                     at == 0 && version.origin.time == TxClock(1) && version.value.is_none();
                 if before.is_some_and(is_listed) || is_copied_removal {

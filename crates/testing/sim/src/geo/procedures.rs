@@ -1,8 +1,9 @@
 //! Model-based test of the operator's procedures for replication groups, in random sequences.
 //!
-//! Each procedure starts from whatever the earlier ones have left: epochs, divergent writes, former
-//! sites, and backups and disk snapshots from any earlier moment. After each one, all cells must
-//! accept the same writer and hold exactly the writes that a second cell has confirmed.
+//! Each procedure starts from the state left by earlier procedures, including epochs, divergent
+//! writes, former sites, and backups and disk snapshots taken at any earlier point. After each
+//! procedure, all cells must agree on the writer and hold exactly the writes that a second cell has
+//! confirmed.
 
 use super::ending::equal_heads;
 use super::stage::{Act, CARTS, GROUP, ORDERS, Stage, soon};
@@ -31,7 +32,7 @@ struct Operator<'a> {
     /// The name of the writer cell for the orders table.
     writer: &'static str,
     expected: BTreeMap<Row, Bytes>,
-    /// A backup and a disk snapshot of some regions.
+    /// The saved backups and disk snapshots, by region. Not every region has them.
     backups: BTreeMap<usize, Snapshot>,
     disks: BTreeMap<usize, MemDrives>,
 }
@@ -101,7 +102,7 @@ impl Operator<'_> {
         };
     }
 
-    /// Makes confirmed writes to the tables that a region may write.
+    /// Makes confirmed writes to the tables that are writable in a region.
     async fn write_some(&mut self, region: usize) -> Result<(), String> {
         for _ in 0..self.stage.draw(6) {
             let table =
@@ -199,8 +200,7 @@ impl Operator<'_> {
         Ok(lagging)
     }
 
-    /// A region is destroyed and restored, perhaps with a failover before or during its initial
-    /// sync.
+    /// Destroys and restores a region, sometimes with a failover before or during its initial sync.
     async fn restore(&mut self, region: usize) -> Result<(), String> {
         let (stage, was_writer) = (self.stage, region == self.writer());
         let Some(spare) = stage.regions.get(region + stage.plan.cells.len()) else { return Ok(()) };
@@ -225,8 +225,8 @@ impl Operator<'_> {
         }
     }
 
-    /// A region's disk is rolled back to its snapshot. The cell that can detect the rollback may be
-    /// cut off at first.
+    /// Rolls a region's disk back to its snapshot. The cell that can detect the rollback may
+    /// initially be cut off.
     async fn rollback(&mut self, region: usize) -> Result<(), String> {
         let (stage, machine) = (self.stage, self.stage.regions[region].machines.start);
         let lagging = self.write_unevenly(region).await?;

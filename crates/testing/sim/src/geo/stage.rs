@@ -28,8 +28,8 @@ pub const GROUP: &str = "shop";
 pub const ORDERS: TableId = TableId(1);
 /// A table that all cells write to.
 pub const CARTS: TableId = TableId(2);
-/// All cells write this table, and some of its rows expire. It may join the replication group
-/// later.
+/// A table that all cells write to, in which some rows expire. The table may join the replication
+/// group later.
 pub const OFFERS: TableId = TableId(3);
 pub const TABLES: [TableId; 3] = [ORDERS, CARTS, OFFERS];
 pub const TICK_MICROS: u64 = 4_000;
@@ -180,8 +180,8 @@ type PeerJob = Box<dyn FnOnce(Geo) -> LocalBoxFuture<'static, ()>>;
 pub struct Facts {
     /// When the initial syncs for the latest group document completed.
     pub linked_at: u64,
-    /// The time after which no full sync is needed, so that batches must be replicated atomically
-    /// and in order.
+    /// The time after which no full sync is needed. From then on, batches must be replicated
+    /// atomically and in order.
     pub steady_from: Option<u64>,
     /// The time after which a cell may have missed deletions whose tombstones have since been
     /// garbage-collected.

@@ -223,8 +223,8 @@ impl Stage {
         self.until("a hand-over", async || self.hand_over(is_first.replace(false)).await).await
     }
 
-    /// Makes the region that considers itself the writer switch the orders table over to another
-    /// region.
+    /// Asks the region that considers itself the writer to perform a switchover of the orders table
+    /// to another region.
     async fn hand_over(&self, parts_a_peer: bool) -> Result<(), String> {
         for region in self.living() {
             if self.status(region).await?.ranges[0].writer == self.regions[region].name {

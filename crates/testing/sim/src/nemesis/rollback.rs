@@ -78,8 +78,8 @@ impl Incident {
             steps.extend(others.iter().flat_map(|machine| [Wait(rng.below(2000)), Start(*machine)]));
         }
         let outage = if rng.one_in(20) { rng.between(60_000, 400_000) } else { rng.between(21_000, 40_000) };
-        // Sometimes extend the outage until the restored peers have discarded the marks that would
-        // let the up-to-date peers detect the rollback.
+        // Sometimes extend the outage until the restored peers have discarded the marks that the
+        // up-to-date peers would need in order to detect the rollback.
         let outlasts_marks = rollback == Rollback::Unrecognised && rng.one_in(4);
         steps.push(Wait(if outlasts_marks { 600_000 } else { outage }));
         steps.extend(

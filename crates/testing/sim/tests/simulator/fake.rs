@@ -28,7 +28,7 @@ pub enum Bug {
     ForgetsAWrite,
     /// Some reads return the second newest version.
     ReadsStale,
-    /// The end of a scan includes writes that happened after its start.
+    /// The later part of a scan includes writes made after the scan started.
     TearsScans,
     /// A retried transaction is executed again.
     WritesTwice,

@@ -24,8 +24,8 @@ use tokio::time::{Instant, sleep};
 const RESERVATION_KEPT: Ttl = Ttl::fixed(86_400);
 /// How long a transaction waits for a reservation before aborting the transaction that holds it.
 const ABORT_AFTER: Duration = Duration::from_secs(2);
-/// Breaks deadlocks: when two transactions wait for each other, the one with the higher ID waits
-/// this much longer before aborting the other, so it is aborted first.
+/// Breaks deadlocks. When two transactions wait for each other, the one with the higher ID waits
+/// this much longer before aborting the other, so the transaction with the lower ID wins.
 const HEAD_START: Duration = Duration::from_millis(500);
 /// The maximum interval between polls of the transaction that holds a reservation.
 const LOOK_MAX: Duration = Duration::from_millis(50);
@@ -161,8 +161,8 @@ impl Cell {
         Err(RequestError::Unreserved { index_keys: index_keys.to_vec() })
     }
 
-    /// Waits for the transaction that holds a reservation, or aborts it. Returns whether it is
-    /// decided.
+    /// Waits for the transaction that holds a reservation, or aborts it. Returns whether that
+    /// transaction's outcome has been decided.
     async fn await_holder(&self, id: &TxId, holder: TxId, deadline: Instant) -> Result<bool, RequestError> {
         let aborts = Instant::now() + if *id < holder { ABORT_AFTER } else { ABORT_AFTER + HEAD_START };
         let mut backoff = Backoff::new(Duration::from_millis(1), LOOK_MAX);

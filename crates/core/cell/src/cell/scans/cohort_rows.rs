@@ -14,7 +14,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// The timeout for one chunk, including an election.
+/// The timeout for reading one chunk, which allows time for an election.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(20);
 /// If the leader has not been contacted for this long, the next chunk is read from it, so that it
 /// retains the history that the scan needs.
@@ -26,8 +26,8 @@ const _: () = assert!(
 /// The timeout for the keep-alive request to the leader, if the local replica also has the rows.
 const KEEP_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Reads one cohort's rows for a scan, from the local replica once the scan timestamp is closed
-/// there, and otherwise from the leader.
+/// Reads one cohort's rows for a scan. Uses the local replica once the scan timestamp is closed on
+/// that replica, and the leader otherwise.
 #[derive(Clone)]
 pub(crate) struct CohortRows {
     router: Router,
@@ -146,7 +146,7 @@ impl CohortRows {
         self.follower(place).is_some_and(|replica| self.spec.window.until <= replica.closed())
     }
 
-    /// Reads a chunk from this peer's replica, if the timestamp is closed there.
+    /// Reads a chunk from this peer's replica, if the scan's timestamp is closed on that replica.
     async fn here(
         &self,
         place: &Place,

@@ -4,9 +4,9 @@
 //! takes. Chunks are requested by position, so a leader change neither repeats nor skips a row.
 //! Each key belongs to one cohort, which also determines the order of its versions.
 //!
-//! Memory: each cohort has one chunk ready and one being read, totalling [`HELD_BYTES`]. A value
-//! that is larger than a chunk is charged to a [`MemoryMeter`] instead. There is no read-ahead past
-//! such a value, or while the client is not reading.
+//! Memory: each cohort has one chunk ready and one being read, and the chunks of all cohorts total
+//! [`HELD_BYTES`]. A value that is larger than a chunk is charged to a [`MemoryMeter`] instead.
+//! There is no read-ahead past such a value, or while the client is not reading.
 
 use super::meter::MemoryMeter;
 use futures_util::future::BoxFuture;
@@ -47,7 +47,8 @@ pub(crate) struct Merge {
     /// Streams that must be read before the next row can be returned.
     empty: Vec<usize>,
     budget: ChunkBudget,
-    /// Whether the client has asked for more than the first rows. Read-ahead starts only then.
+    /// Whether the client has asked for more than the first batch of rows. Read-ahead starts only
+    /// then.
     goes_on: bool,
 }
 

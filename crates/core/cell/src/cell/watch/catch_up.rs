@@ -71,7 +71,7 @@ pub(super) struct CatchUp {
     ahead: VecDeque<Ahead>,
     /// The first key that is yet to be read.
     next: Bytes,
-    /// All rows before `next` have been returned up to this timestamp.
+    /// For all rows before `next`, the versions up to this timestamp have been returned.
     until: TxClock,
     step: CatchUpStep,
     length: Duration,
@@ -282,7 +282,8 @@ struct HistoryRead {
 
 enum Read {
     Rows(VecDeque<ScanRow>),
-    /// The step has ended. All rows before this key are complete, or all rows if it is `None`.
+    /// The step has ended. All rows before this key are complete. `None` means that every row is
+    /// complete.
     Upto(Option<Bytes>),
 }
 

@@ -49,7 +49,7 @@ pub(super) struct Pull {
 }
 
 impl Pull {
-    /// Reads changes from this peer's replica if that is up to date, and otherwise from the leader.
+    /// Reads changes from this peer's replica if it is up to date, and otherwise from the leader.
     /// Waits up to `hold` for a change.
     pub(super) async fn once(
         self,
@@ -106,7 +106,7 @@ struct CohortStream {
 }
 
 impl CohortStream {
-    /// All changes up to this timestamp have been returned.
+    /// The timestamp up to which all changes have been returned.
     fn closed(&self) -> TxClock {
         self.rows.front().map_or(self.upto.whole(), |row| row.time.prev())
     }

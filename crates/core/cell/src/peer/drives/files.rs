@@ -33,7 +33,7 @@ fn write(disk: &dyn Disk, name: &str, kind: Kind, value: &impl Serialize) -> Res
     let failed = |source| FileError::Io { verb: "write", file: disk.describe(name), source };
     let body = wire::encode(value).map_err(|error| failed(io::Error::other(error.to_string())))?;
     small_file::replace(disk, name, kind, &body)?;
-    // Verify that the directory has not been replaced, in which case the file would be missing at
+    // Verify that the directory has not been replaced. If it had been, the file would be missing at
     // the next startup.
     match disk.open(name).and_then(|file| file.is_in_place()).map_err(failed)? {
         true => Ok(()),
@@ -63,7 +63,8 @@ impl RecoveryCopy {
 }
 
 impl DriveTable {
-    /// The table in a data directory. `None` if the peer has never had an additional drive.
+    /// Reads the drive table from a data directory. Returns `None` if the peer has never had an
+    /// additional drive.
     pub fn read(disk: &dyn Disk) -> Result<Option<DriveTable>, FileError> {
         match read(disk, TABLE_FILE, TABLE)? {
             None => match disk.open(WITNESS_FILE) {

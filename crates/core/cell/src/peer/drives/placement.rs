@@ -160,8 +160,8 @@ impl PeerState {
     }
 
     /// Removes a replica that is not running, even from a failed drive. The caller must have
-    /// ensured that the group does not depend on it. `tasks/drive_moves.rs` deletes its files if
-    /// they are on an additional drive.
+    /// ensured that the group does not depend on the replica. If the replica's files are on an
+    /// additional drive, `tasks/drive_moves.rs` deletes them.
     pub(crate) async fn delete_replica(&self, group: RaftGroupId) -> Result<(), RequestError> {
         let set = &self.drive_set;
         set.primary.clear(group).await?;

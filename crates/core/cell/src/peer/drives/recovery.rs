@@ -1,5 +1,5 @@
-//! Redundant copies of the data directory's metadata files on each additional drive, from which the
-//! data directory is recreated after its disk fails.
+//! Keeps a redundant copy of the data directory's metadata files on each additional drive. If the
+//! data directory's disk fails, the directory is recreated from these copies.
 //!
 //! The copies are updated before a replica opens, so they always record the drive on which each
 //! replica last ran. The other metadata may be up to a second out of date. Rollback detection makes
@@ -86,7 +86,7 @@ impl PeerState {
             let catalog = catalog.map_or(Ok(()), |it| file::write(&*disk, RECOVERY_CATALOG, &it));
             match catalog.and_then(|()| copy.write(&*disk)) {
                 Ok(()) => *written = Some(copy),
-                // The alerts for failed and full drives report the cause.
+                // The cause is reported by the alert for a failed or full drive.
                 Err(error) => set.fail_unless_it_passes(&drive, &error),
             }
         };
@@ -255,7 +255,7 @@ impl DirectoryRecovery {
         self.write_table(directory, path)
     }
 
-    /// Writes only the drive table, to a data directory at `path` that has the other files.
+    /// Writes only the drive table. The data directory at `path` already contains the other files.
     pub fn write_table(mut self, directory: &dyn Drives, path: &Path) -> Result<(), String> {
         let table = &mut self.copy.table;
         for group in table.placed.keys() {

@@ -27,8 +27,8 @@ pub(super) struct Memory {
     pub(super) addrs: Vec<SocketAddr>,
     /// The known hosts, with their peer and HTTP addresses.
     pub(super) book: Vec<(HostId, SocketAddr, Option<String>)>,
-    /// The display names of other peers. They are stored in a separate file, which builds without
-    /// peer names ignore.
+    /// The display names of other peers. They are stored in a separate file, which is ignored by
+    /// builds that do not support peer names.
     #[serde(skip)]
     pub(super) names: BTreeMap<HostId, String>,
 }

@@ -48,8 +48,8 @@ impl Driver {
         let Some(OpenQuery { mut members, done }) = self.queries.open.remove(&response.ticket) else {
             return;
         };
-        // Report members that gossip no longer tracks as missing. Gossip drops a peer that has left
-        // or is unresponsive, even though it is still a member of the cell.
+        // Mark members as missing if gossip no longer tracks them. Gossip drops a peer that has
+        // left or is unresponsive, even though that peer is still a member of the cell.
         let coverage = &mut response.coverage;
         let known = self.node.facts().hosts().chain([self.node.me().id]);
         for host in known.chain(coverage.missing_named.iter().copied()) {

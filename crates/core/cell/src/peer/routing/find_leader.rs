@@ -9,8 +9,8 @@
 //!
 //! **Retries are idempotent**, because a transaction keeps its ID and every leader first looks for
 //! a recorded outcome. The response to the client is conservative: if any attempt may have been
-//! executed, a timeout means that the outcome is *unknown*. So does a rejection by a later leader
-//! that did not look for an outcome first.
+//! executed, a timeout is reported as an *unknown* outcome. The same applies if a later leader
+//! rejects the request without first looking for an outcome.
 
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::{RngExt, SeedableRng};
@@ -23,8 +23,9 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-/// The initial per-host timeout, after which another host may have become the leader. It doubles
-/// after each unresponsive host, so that a slow leader eventually gets enough time.
+/// The initial per-host timeout. By the time it expires, another host may have become the leader.
+/// The timeout doubles each time a host fails to respond, so that a slow leader eventually gets
+/// enough time.
 const TIMEOUT_MIN: Duration = Duration::from_millis(1500);
 /// The initial pause after all hosts have been tried without success. It doubles each time.
 const PAUSE_MIN: Duration = Duration::from_millis(10);
@@ -52,7 +53,7 @@ pub(crate) enum Attempt<T> {
     Busy(RequestError),
     /// The request may have been carried out.
     Ambiguous(String),
-    /// The rows belong to another group, or are moving there. Nothing was done.
+    /// The rows belong to another group, or are moving to one. Nothing was done.
     Moved,
 }
 

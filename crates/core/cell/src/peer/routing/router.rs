@@ -1,5 +1,5 @@
-//! The request router: sends each request for rows to the leader of their cohort, which is this
-//! peer or another one.
+//! The request router: sends each request to the leader of the cohort that owns the requested rows.
+//! The leader may be this peer or another one.
 
 use crate::peer::client::PeerClient;
 use crate::peer::phases::RequestPhase;
@@ -26,7 +26,7 @@ use tokio::time::Instant;
 pub(crate) const HOLD_MAX: Duration = Duration::from_secs(1);
 /// How long a request waits for an atlas if the peer does not have one yet.
 const BOOTSTRAP_WITHIN: Duration = Duration::from_millis(300);
-/// The minimum and maximum pause before a request for moving rows is retried.
+/// The minimum and maximum pause before retrying a request whose rows are moving.
 const MOVED_PAUSE_MIN: Duration = Duration::from_millis(2);
 const MOVED_PAUSE_MAX: Duration = Duration::from_millis(16);
 
@@ -47,7 +47,8 @@ pub(crate) struct Router {
 }
 
 impl Router {
-    /// Creates a router that always uses the newest value of `routes`, which follow the catalog.
+    /// Creates a router that always uses the newest value of `routes`. The routes are updated as
+    /// the catalog changes.
     pub(crate) fn new(
         me: HostId,
         client: PeerClient,
@@ -323,8 +324,8 @@ impl Router {
         }
     }
 
-    /// Queries the replica on exactly this host, whether or not it leads. `None` if it does not
-    /// respond.
+    /// Queries the replica on the given host only, whether or not it is the leader. Returns `None`
+    /// if the host does not respond.
     pub(crate) async fn ask_host(
         &self,
         host: HostId,
@@ -344,7 +345,7 @@ impl Router {
         }
     }
 
-    /// The version of users and permissions that this peer knows.
+    /// This peer's current version of the users and permissions.
     fn access(&self) -> u64 {
         self.catalog.borrow().access.version()
     }
@@ -499,7 +500,7 @@ fn chunk_response((rows, next): (Vec<ScanRow>, Option<ScanPosition>)) -> RowResp
     }
 }
 
-/// Fails if history after `since`, which was just read, may have been removed meanwhile.
+/// Fails if the history after `since` may have been removed while the caller was reading it.
 pub(crate) fn check_kept(cohort: &Cohort, table: TableId, since: TxClock) -> Result<(), RequestError> {
     let oldest = cohort.rows().horizon(table);
     if since < oldest { Err(RequestError::Gone { oldest }) } else { Ok(()) }

@@ -13,7 +13,7 @@ use skein_model::{HostId, RaftGroupId, Slice, TableId, Transaction, row_hash};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// The catalog as known here, and the replicas on this peer.
+/// This peer's view of the catalog, and its local replicas.
 #[derive(Clone, Default)]
 pub(crate) struct Routes {
     /// The newest known catalog.

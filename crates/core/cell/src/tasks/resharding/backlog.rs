@@ -1,12 +1,13 @@
-//! Throttles how fast an import reads a change log, so that writers have priority and the import
-//! still catches up.
+//! Limits the rate at which an import reads a change log, giving writers priority while still
+//! letting the import catch up.
 
 use std::time::Duration;
 use tokio::time::Instant;
 
 /// The maximum pause between two steps.
 const REST_MAX: Duration = Duration::from_millis(100);
-/// After this long without progress, the import cannot catch up until the write rate drops.
+/// After this long without progress, the import is considered unable to catch up until the write
+/// rate drops.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The smallest backlog so far.

@@ -19,7 +19,7 @@ use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 use tokio::time::Instant;
 
-/// The maximum size of an entry, in bytes. A single larger transaction may exceed it.
+/// The maximum size of an entry, in bytes. A single oversized transaction may exceed this limit.
 const ENTRY_BYTES_MAX: usize = 4 << 20;
 /// If more than this many reads occur between two writes, the cohort is assumed to have multiple
 /// clients.
@@ -139,8 +139,8 @@ impl Proposer {
         if request.admitted
             && let Some(tx) = request.transaction()
         {
-            // The sequencer remembers proposals for this request until it is validated. If the
-            // request has to wait again, it is registered again.
+            // The sequencer remembers proposals for this request until the request is validated. If
+            // the request has to wait again, it is re-registered.
             building.admitted.push(tx.id.clone());
         }
         let room = match self.hold(bytes, request.may_use_reserve()) {
@@ -350,7 +350,7 @@ impl Proposer {
     }
 
     /// Completes the entry that was built, if there is one, and registers its waiters. The permit
-    /// is returned when the entry's result is known. The flag indicates whether a leadership
+    /// is released when the entry's result is known. The flag indicates whether a leadership
     /// transfer is waiting for the entry.
     fn finish(
         &mut self,
@@ -393,8 +393,8 @@ impl Proposer {
     }
 }
 
-/// Whether a client is waiting for the transaction. Bulk copies are throttled to protect the
-/// latency of client transactions, but not that of the copies' own writes.
+/// Whether a client is waiting for the transaction. Bulk copies are throttled to keep client
+/// latency low; the latency of their own writes is ignored.
 fn is_of_client(tx: &Transaction) -> bool {
     tx.ops.first().is_some_and(|op| !op.table.is_reserved() && Origin::is_local(op.origin))
 }

@@ -2,12 +2,13 @@
 //!
 //! The cost of an entry is almost independent of its size, and a client often sends its next
 //! request as soon as it receives a response. After an entry completes, it is therefore worth
-//! waiting briefly for its clients, whose next requests would otherwise need a separate entry. If
-//! waiting yields no requests, it only adds latency, so it is tried progressively less often.
+//! waiting briefly for its clients, whose next requests would otherwise need a separate entry. A
+//! wait that yields no requests only adds latency, so each such wait makes the proposer wait less
+//! often.
 //!
-//! With many clients, running them all in lockstep would leave the CPUs idle while their shared
-//! entry is written to disk, so entries are pipelined. An entry is proposed once half of the
-//! clients have sent requests, and the other half are served while it is in flight.
+//! If many clients ran in lockstep, the CPUs would sit idle while the shared entry was written to
+//! disk, so entries are pipelined. An entry is proposed once half of the clients have sent
+//! requests, and the other half are served while it is in flight.
 
 use std::time::Duration;
 
@@ -19,8 +20,8 @@ const PAUSE_MAX: u32 = 256;
 /// Estimates of the current client workload.
 #[derive(Debug, Default)]
 pub(super) struct CommitDelay {
-    /// The estimated number of clients: the recent maximum of simultaneous requests, waiting or in
-    /// flight.
+    /// The estimated number of clients: the recent peak in the number of concurrent requests,
+    /// whether waiting or in flight.
     size: usize,
     /// The number of requests in the last entry.
     last: usize,
@@ -66,8 +67,8 @@ impl CommitDelay {
     }
 
     /// Decides whether to wait before an entry is built from the queued requests. `beside`
-    /// indicates that the last entry is still in flight. `took` is set if the requests had to wait
-    /// for the last entry, and holds its duration.
+    /// indicates that the last entry is still in flight. If the requests had to wait for the last
+    /// entry, `took` is that entry's latency.
     pub(super) fn wait(
         &mut self,
         here: usize,
@@ -133,7 +134,7 @@ mod tests {
         assert_eq!(wait, Gathering { requests: 64, patience: FLIGHT / 2 });
         commit_delay.waited(wait, 34, 60);
         commit_delay.proposed(60);
-        // Now all clients move in lockstep, and only a few requests arrive first.
+        // All clients now move in lockstep, and a few requests arrive ahead of the rest.
         assert_eq!(commit_delay.wait(4, false, Pipelining::Alone, None).unwrap().requests, 60);
     }
 

@@ -65,7 +65,7 @@ impl CancelState {
         let _ = self.0.fetch_update(Ordering::AcqRel, Ordering::Acquire, lock_out);
     }
 
-    /// Withdraws the request, so that it has no effect. `None` if it is too late.
+    /// Withdraws the request, so that it has no effect. Returns `None` if it is too late to do so.
     pub(crate) fn cancel(&self) -> Option<WaitedFor> {
         let cancel = |state| (state < JUDGED).then_some(CANCELLED);
         match self.0.fetch_update(Ordering::AcqRel, Ordering::Acquire, cancel) {
@@ -222,8 +222,8 @@ impl Request {
 /// The rows of a transaction, each with a flag that is set if the row is written.
 ///
 /// An additional pseudo-row represents each table as a whole. A table-level operation (marker)
-/// needs it exclusively, and all other operations share it, so later transactions cannot starve a
-/// marker.
+/// needs exclusive access to the pseudo-row, and all other operations need shared access, so later
+/// transactions cannot starve a marker.
 pub(super) fn rows_of(tx: &Transaction) -> lock_queue::Rows {
     let whole = |op: &RowOp| Marker::of(op.table, &op.key).map_or((op.table, false), |it| (it.table, true));
     let tables: BTreeSet<(TableId, bool)> = tx.ops.iter().map(whole).collect();

@@ -156,8 +156,9 @@ impl IndexChange {
                 if !index.is_unique || !Origin::is_local(op.origin) || planted::is(Bug::UnreservedKey) {
                     continue;
                 }
-                // Ignore a reservation whose duplicate search predates the table's current
-                // configuration, because the index may have been incomplete then.
+                // Ignore a reservation whose uniqueness check predates the table's current
+                // configuration, because the index may have been incomplete at the time of the
+                // check.
                 match reservation(op, index, index_key)
                     .filter(|reservation| state.configured() <= reservation.searched)
                 {

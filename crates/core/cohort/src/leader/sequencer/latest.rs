@@ -66,8 +66,8 @@ impl Latest {
     }
 
     /// The origin used to resolve conflicts between this version and replicated writes. A deletion
-    /// from before the table joined its replication group does not take part, because the other
-    /// cells never learn of it.
+    /// made before the table joined its replication group is excluded from conflict resolution,
+    /// because the other cells never learn of it.
     fn copied(self, rules: &Precedes) -> Option<Origin> {
         (self.live || self.origin.is_some()).then(|| Origin::of(self.origin, self.time, |_| rules.home))
     }
@@ -98,7 +98,7 @@ mod tests {
 
     const HOME: SiteId = SiteId(5);
 
-    /// Whether a replicated write replaces the version, and whether a conflict is listed.
+    /// Whether a replicated write replaces the stored version, and whether a conflict is recorded.
     fn meets(stored: Latest, (time, site): (u64, u64), live: bool) -> (bool, bool) {
         let op = RowOp {
             origin: Some(Origin { time: TxClock(time), site: SiteId(site) }),

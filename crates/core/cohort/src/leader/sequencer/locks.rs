@@ -96,7 +96,7 @@ impl Sequencer {
         }
     }
 
-    /// Takes part in an attempt, if possible: stages it, and validates, locks and prepares its
+    /// Joins an attempt, if possible, by staging it and by validating, locking and preparing its
     /// rows.
     ///
     /// `issue` is as in [`Sequencer::write`]. `given_up` comes from the store's record of earlier
@@ -279,8 +279,8 @@ impl Sequencer {
         }
     }
 
-    /// All participants of a committed transaction know the outcome, so the anchor can remove its
-    /// record. The next entry records the removal.
+    /// Marks a committed transaction as settled: all participants know the outcome, so the anchor
+    /// can remove the transaction's record. The next entry records the removal.
     pub fn settled(&mut self, id: &TxId) {
         if self.locks.get(id).is_some_and(|intent| intent.committed.is_some()) {
             self.settled.insert(id.clone());

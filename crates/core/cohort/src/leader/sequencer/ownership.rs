@@ -155,7 +155,7 @@ impl Sequencer {
 
     fn apply_step(&mut self, step: &OwnershipStep) -> Verdict {
         // An entry has at most one ownership step. Imported chunks are merged with the applied
-        // state, not with each other, and the ceiling of a freeze is determined only when it is
+        // state, not with each other, and a freeze's ceiling is not determined until the freeze is
         // applied.
         if self.changed_at == self.sequence {
             return Verdict::Reread;
@@ -205,12 +205,12 @@ impl Sequencer {
     }
 
     /// Counts the imported records of failed transactions that still have an intent in this cohort.
-    /// Importing them now could lose the outcome: the record would be ignored because of the
-    /// intent, and the intent may be removed without writing a record. Committed transactions are
-    /// not counted, because a commit writes its own record.
+    /// Importing such a record now could lose the outcome: the record would be ignored because of
+    /// the intent, which may later be removed without leaving a record of its own. Committed
+    /// transactions are not counted, because a commit writes its own record.
     fn held_against(&self, records: &[(TxId, TxRecord)]) -> usize {
         let wrote = |record: &TxRecord| matches!(record.outcome, TxOutcome::Committed(_));
-        // An intent that ends in this same entry exists until the entry is applied.
+        // An intent that the current entry removes still exists until the entry is applied.
         let is_held = |id: &TxId| {
             let proposed = self.transactions.get(id);
             self.locks.get(id).is_some() || proposed.is_some_and(|it| it.sequence == self.sequence)

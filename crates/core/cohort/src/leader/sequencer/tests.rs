@@ -250,7 +250,7 @@ proptest! {
     #[test]
     fn outcomes_are_those_of_a_serial_execution(steps in proptest::collection::vec(step(), 1..60)) {
         let mut b = Bench::new();
-        // The rows after each entry: what a lookup at that sequence would have found.
+        // The rows after each entry, as a lookup at that sequence number would have found them.
         let mut states: Vec<BTreeMap<usize, Latest>> = vec![BTreeMap::new()];
         let mut serial: BTreeMap<usize, Latest> = BTreeMap::new();
         for step in steps {

@@ -1,5 +1,5 @@
-//! A transactional outbox for triggers: adds their events to the writes that fire them, and assigns
-//! due times to events.
+//! A transactional outbox for triggers: adds an event to each write that fires a trigger, and
+//! assigns due times to events.
 
 use crate::rules::entry::Write;
 use skein_model::apps::{ChangedValue, EventKey, QueueId, RowChange};

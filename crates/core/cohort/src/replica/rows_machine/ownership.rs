@@ -141,7 +141,7 @@ impl OwnershipChange {
     }
 }
 
-/// Ownership state that may include a newly opened slice that is not yet visible.
+/// Ownership state that may include a newly opened slice, which readers cannot see yet.
 pub(super) struct Opened {
     ownership: Arc<Ownership>,
     opened: bool,

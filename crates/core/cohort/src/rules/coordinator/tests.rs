@@ -408,8 +408,8 @@ impl World {
         }
     }
 
-    /// The anchor may notify participants of the commit at any time. Checks that a participant that
-    /// needs no further notification has written its rows.
+    /// The anchor may notify participants of the commit at any time. Checks that, once notified,
+    /// each participant knows the outcome and has written its rows.
     fn check_recovery(&self, time: TxClock) {
         // Each attempt commits at a different timestamp.
         let committed = (1..=9).find(|attempt| {

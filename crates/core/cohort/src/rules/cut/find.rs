@@ -50,10 +50,11 @@ pub enum CutError<E> {
 
 /// Finds a timestamp at which these slices can be read consistently. `ask` sends a request to the
 /// leader of the cohort at the given position. A scan at the returned timestamp sees all writes to
-/// these cohorts that were acknowledged before the call. If it omits a write, it also omits every
-/// write that started after that write completed.
+/// these cohorts that were acknowledged before the call. If the scan omits a write W, it also omits
+/// every write that started after W completed.
 ///
-/// `beyond` indicates that there are cohorts besides these. `wall` is the caller's wall clock.
+/// `beyond` indicates that the cell has other cohorts that are not part of the cut. `wall` is the
+/// caller's wall clock.
 ///
 /// # Errors
 ///

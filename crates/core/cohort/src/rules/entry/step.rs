@@ -11,8 +11,8 @@
 //! kind 4:    forgotten: the transaction is decided, and all participants know the outcome
 //! ```
 //!
-//! The store keeps an *intent* in the same layout after a version byte (1), until another step or a
-//! decision about the transaction ends it.
+//! An *intent* is stored in the same layout, prefixed with a version byte (1). It is kept until a
+//! later step or decision for the same transaction supersedes it.
 
 use super::{EntryError, Reader, Write, decode_write, encode_write};
 use bytes::{BufMut, Bytes, BytesMut};
@@ -44,8 +44,8 @@ pub struct Intent {
     /// The commit timestamp, if the transaction is committed and the record remains only until all
     /// participants know the outcome.
     pub committed: Option<TxClock>,
-    /// The participants, each identified by the hash of one of its rows. Only set where the attempt
-    /// is staged.
+    /// The participants, each identified by the hash of one of its rows. Set only in the cohort
+    /// where the attempt is staged.
     pub participants: Vec<u32>,
     /// Rows that must not change before the transaction ends.
     pub holds: Vec<(TableId, Bytes)>,
@@ -58,7 +58,7 @@ pub struct Intent {
 pub enum Step {
     /// Stores this intent, replacing any earlier intent for the transaction.
     Intent(Intent),
-    /// This attempt and all earlier ones are abandoned here.
+    /// This attempt and all earlier ones are abandoned in this cohort.
     GivenUp {
         /// The transaction ID.
         id: TxId,
@@ -67,7 +67,7 @@ pub enum Step {
         /// The last abandoned attempt.
         attempt: u32,
     },
-    /// The transaction is committed, and the cohort writes the versions of its intent.
+    /// The transaction is committed, and the cohort writes the versions stored in the intent.
     Committed {
         /// The transaction ID.
         id: TxId,

@@ -161,8 +161,8 @@ fn a_chunk_is_read_at_a_time_that_a_leader_a_day_ahead_promised() {
     });
 }
 
-/// The first read must time out instead of using timestamp zero. It would correctly find nothing,
-/// but a second read at that timestamp would fail because the history is gone.
+/// The first read must time out instead of using timestamp zero. A read at zero would correctly
+/// find nothing, but repeating it would fail because the history is gone.
 #[test]
 fn the_first_read_of_all_runs_out_of_time_rather_than_read_at_the_beginning_of_time() {
     let machine = Machine::new();

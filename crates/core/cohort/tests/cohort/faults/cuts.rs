@@ -10,7 +10,7 @@ const NO_LULL: Duration = Duration::ZERO;
 #[test]
 fn what_is_written_after_a_raise_is_later_though_the_clock_is_far_behind_and_the_machine_crashes() {
     let machine = Machine::new();
-    // The current timestamp of another leader, which is an hour ahead.
+    // The current timestamp of another leader, whose clock is an hour ahead.
     let at = TxClock(EPOCH + 3_600 * SECOND);
     let first = on_runtime(async {
         let cohort = machine.start().await;

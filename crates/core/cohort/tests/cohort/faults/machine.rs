@@ -220,7 +220,7 @@ impl Machine {
     }
 
     /// Captures a crash image at every subsequent sync of the log disk, together with the number of
-    /// journal events just before the sync.
+    /// events that the journal held just before the sync.
     pub fn keep_crashes(&self, seed: u64, journal: &Journal) -> Crashes {
         let crashes = Crashes::default();
         let (kept, machine, journal) = (crashes.clone(), self.clone(), journal.clone());

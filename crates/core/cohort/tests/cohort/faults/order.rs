@@ -89,8 +89,8 @@ async fn client(machine: Machine, cohort: Cohort, recorder: Recorder, seed: u64,
     }
 }
 
-/// If one call ended before another began, it must have the earlier timestamp, even on different
-/// rows.
+/// If one call ended before another began, the first must have the earlier timestamp, even if the
+/// calls involve different rows.
 fn assert_strict(calls: &[Recorded], what: &str) {
     let mut by_answer: Vec<&Recorded> = calls.iter().collect();
     by_answer.sort_by_key(|(_, call, _)| call.answered);

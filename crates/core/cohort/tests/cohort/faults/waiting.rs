@@ -100,7 +100,7 @@ fn a_scan_waits_for_its_margin_and_does_not_put_the_clock_ahead() {
     });
 }
 
-/// Blocks two entries, the maximum in flight, on a stalled disk.
+/// Stalls the disk with two entries in flight, which is the maximum allowed.
 async fn fill_the_flight(
     machine: &Machine,
     cohort: &Cohort,

@@ -39,7 +39,7 @@ struct State {
     alive: BTreeMap<StoreId, Cohort>,
     /// Severed links, as (from, to) pairs.
     cuts: BTreeSet<(StoreId, StoreId)>,
-    /// One message in this many is lost; 0 for none.
+    /// One in every `lost_one_in` messages is lost; 0 disables message loss.
     lost_one_in: u64,
     delay_max_micros: u64,
 }

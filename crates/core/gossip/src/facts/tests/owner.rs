@@ -47,7 +47,7 @@ fn retractions_that_were_forgotten_reach_those_who_missed_them() {
     }
     net.run(5 * SECOND);
     net.unlink(1, 2);
-    // Publish and retract more keys than a record can hold retractions for.
+    // Publish and retract so many keys that the retractions do not all fit in a record.
     for round in 0..3 {
         for key in 0..60 {
             let old = if round == 0 { "old".into() } else { format!("r{}k", round - 1) };

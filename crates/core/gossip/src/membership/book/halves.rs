@@ -22,8 +22,8 @@ pub(super) struct Halves {
     lower: Vec<u16>,
     /// The distinct upper halves, including some that no longer occur; empty if `width` is 16.
     uppers: Vec<u16>,
-    /// For each number, the index of its upper half in `uppers`, in `width` bits; the upper half
-    /// itself if `width` is 16.
+    /// For each number, a `width`-bit index into `uppers`. If `width` is 16, the upper half is
+    /// stored directly instead.
     names: Vec<u16>,
     /// The index width in bits: 0, 1, 2, 4, 8 or 16, so that no index straddles two words.
     width: u8,
@@ -72,8 +72,8 @@ impl Halves {
         }
     }
 
-    /// The position of the number with this lower half and index within `known`, which starts at
-    /// `from`.
+    /// Searches `known`, a slice that starts at position `from`, for the number with this lower
+    /// half and dictionary index. Returns the number's position.
     fn among(&self, from: usize, known: &[u16], lower: u16, name: u16) -> Option<usize> {
         let is = |at: &usize| self.lower[*at] == lower && self.name_at(*at) == name;
         let (few, rest) = known.as_chunks();

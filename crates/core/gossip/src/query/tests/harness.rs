@@ -95,7 +95,8 @@ pub(crate) struct World {
     pub(crate) now: Time,
     queue: BinaryHeap<std::cmp::Reverse<(Time, u64, usize)>>,
     happens: Vec<Option<Happens>>,
-    /// The latency of each pair, lower ID first; generated on first use.
+    /// The latency between each pair of peers, keyed with the lower ID first; generated on first
+    /// use.
     latency: BTreeMap<(u64, u64), Duration>,
     /// If not empty, pushes use only these links.
     pub(crate) tree: BTreeSet<(u64, u64)>,

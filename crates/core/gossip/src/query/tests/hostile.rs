@@ -151,7 +151,7 @@ fn strays_of_a_flood_are_bounded_by_sender_and_by_size() {
     let many: Vec<u64> = (10_000..13_000).collect();
     let bytes = QueryMessage::Stray { id: world.id, body: sum(&many, 1).encode() }.encode();
     assert_eq!(raw(&mut world, 10_000, bytes), Err(Refused::Flood));
-    // The forged direct responses overlap each other, so no peer in them is counted twice.
+    // The forged direct responses overlap, but no peer in them is counted twice.
     world.run();
     let (_, response) = world.answers.remove(0);
     assert_eq!(response.tally.valued, response.coverage.counted as u64);

@@ -135,7 +135,8 @@ impl World {
         (self.rng.next_u64() % n.max(1) as u64) as usize
     }
 
-    /// A connected graph in which every peer has `degree` links (a few have one less).
+    /// A connected graph in which every peer has `degree` links, except for a few that are one
+    /// short.
     pub fn regular(mut self, degree: usize) -> Self {
         let count = self.nodes.len();
         // A ring keeps the graph connected; the other links are random.
@@ -203,7 +204,7 @@ impl World {
         self.nodes[at].links.iter().map(|(_, it)| index(it.peer.addr)).collect()
     }
 
-    /// Kills a peer; its neighbours detect it at once.
+    /// Kills a peer; its neighbours detect the failure immediately.
     pub fn kill(&mut self, at: usize) {
         self.nodes[at].alive = false;
         self.neighbours(at).into_iter().for_each(|other| self.cut(at, other));

@@ -92,7 +92,7 @@ fn a_token_replaces_another_one_with_some_overlap() {
     // A second replacement does not extend the validity of the old token.
     let third = NewToken { replaces: replaced(9_000), ..new_token(3, "web") };
     assert_eq!(login(&both.add_token(&third, NOW).unwrap(), &old, 3_000), Err(LoginError::Expired));
-    // Without an overlap, the old token expires immediately.
+    // With no overlap period, the old token expires immediately.
     let at_once = NewToken { replaces: replaced(NOW.0), ..new_token(2, "web") };
     assert_eq!(login(&state.add_token(&at_once, NOW).unwrap(), &old, 0), Err(LoginError::Unknown));
     let other_user = NewToken { user: "me".into(), ..new };

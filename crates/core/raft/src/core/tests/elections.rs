@@ -11,7 +11,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 /// The time limit for writes to resume. It allows two lease periods for the old leader to step
-/// down, one until its last follower may vote again, and a few failed elections.
+/// down, another for its last follower to become free to vote, and time for a few failed elections.
 const MOST: Duration = Duration::from_secs(8);
 
 impl Cluster {
@@ -40,7 +40,7 @@ impl Cluster {
         majority
     }
 
-    /// Cuts some links, in one or both directions, but none between these replicas.
+    /// Cuts some links, in one or both directions, but none between the replicas in `connected`.
     fn cut_links_beside(&mut self, connected: &BTreeSet<u64>) {
         let before = std::mem::take(&mut self.cut);
         let nodes = self.nodes();

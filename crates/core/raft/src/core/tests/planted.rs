@@ -12,7 +12,8 @@ struct Found {
     bug: Bug,
     /// A scenario test that exposes the bug.
     by: fn(),
-    /// The number of random runs until one fails; `None` if that takes more than a few seconds.
+    /// The number of random runs needed to expose the bug; `None` if they would take more than a
+    /// few seconds.
     runs: Option<u64>,
     /// Whether a search of `STATES` states must also find the bug.
     search: bool,

@@ -11,8 +11,8 @@ use std::time::Duration;
 const REPLICAS: u64 = 5;
 
 impl Cluster {
-    /// Advances the time by up to 2 ms. Each disk makes progress in a third of the steps, and the
-    /// disk of `slow` rarely does.
+    /// Advances the time by up to 2 ms. Each disk makes progress in a third of the steps, except
+    /// that of replica `slow`, which rarely makes any.
     pub fn step(&mut self, slow: u64) {
         self.now += Duration::from_micros(200 + self.rng.below(2000));
         let now = self.now;

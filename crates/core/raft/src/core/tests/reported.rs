@@ -227,7 +227,7 @@ fn the_log_is_kept_for_a_follower_that_was_just_reconnected() {
     assert!(before.iter().all(|(_, end)| 0 < *end));
     cluster.update(1, |core, now| core.reconnected(member(3).replica.host, now));
     // Reconnecting must not reset the reported progress. Log purging assumes that a follower
-    // without entries will get a snapshot, and would remove entries that it needs.
+    // without entries will get a snapshot, and would remove entries that this follower still needs.
     assert_eq!(cluster.core(1).followers(), before);
 }
 
@@ -245,7 +245,7 @@ pub fn a_replica_leads_a_term_once() {
     let mut cluster = Cluster::empty(3, 1);
     let founders = Membership::of(replicas(1..=3));
     // Replica 1's disk hangs while the replica requests votes. The replica crashes after receiving
-    // them.
+    // the votes.
     for _ in 0..2 {
         cluster.update(1, |core, now| core.bootstrap(founders.clone(), now));
         cluster.settle_with(&[1, 2, 3], &[1]);

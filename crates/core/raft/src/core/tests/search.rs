@@ -2,8 +2,8 @@
 //! writes, crashes and slow disks. After each step, it checks Raft's safety properties and that no
 //! replica has sent a message that a crash would invalidate.
 //!
-//! The model has no time, so it does not check leases. Any replica may start an election at any
-//! moment, and no vote is promised to a leader.
+//! The model has no notion of time, so it does not check leases. Any replica may start an election
+//! at any moment, and no replica withholds its vote because of a promise to a leader.
 
 use super::super::heartbeats::Rng;
 use super::super::{Core, Effect, Message, Replicate, Rules};
@@ -398,7 +398,7 @@ pub struct Found {
     pub committed: usize,
     /// Whether the search has visited all states.
     pub is_complete: bool,
-    /// The violated guarantee, and the steps that lead to it.
+    /// The violated guarantee, and the steps that lead to the violation.
     pub wrong: Option<String>,
 }
 
@@ -420,7 +420,7 @@ pub fn deepen(bounds: &Bounds, most: usize) -> (Found, usize) {
     unreachable!()
 }
 
-/// Visits all states within the bounds, but not more than `most`.
+/// Visits all states within the bounds, stopping after `most` states.
 fn search(bounds: &Bounds, most: usize) -> Found {
     let now = Instant::now();
     let clock = Clock(now, now + Duration::from_secs(3600));

@@ -168,8 +168,8 @@ const FORBIDDEN: [(&str, Change); 5] = [
     }),
 ];
 
-/// Runs TLC on a module of the specification with a configuration. Returns its output, or `None` if
-/// TLC is not installed.
+/// Runs TLC on one module of the specification, using the given configuration. Returns TLC's
+/// output, or `None` if TLC is not installed.
 fn tlc(module: &str, configuration: &str, mistake: &str, runs: &[&[Step]]) -> Option<String> {
     let Ok(class_path) = std::env::var("SKEIN_TLC") else {
         skip("tlc", "SKEIN_TLC does not name tla2tools.jar");

@@ -137,8 +137,8 @@ fn compact_until_in_shape(shared: &LsmShared, keyspace: Keyspace) -> lsm_tree::R
             let _under_way = shared.begin_compaction();
             tree.compact(Arc::new(strategy), shared.watermark())
         };
-        // Compact at normal priority if blocks are large, because writers are then throttled after
-        // only a few flushes.
+        // Compact at normal priority if blocks are large, because large blocks cause writers to be
+        // throttled after only a few flushes.
         let is_large = |table: &Table| shared.merge_bytes_max() / 16 <= block_bytes(table);
         let is_urgent = is_wide || tree.current_version().iter_tables().any(is_large);
         let done = if is_urgent { compact() } else { at_low_priority(Urgency::Whenever, compact)? };

@@ -10,8 +10,8 @@ use lsm_tree::table::{Block, BlockOffset, GlobalTableId};
 use lsm_tree::{Cache, Checksum, Slice};
 use std::sync::Mutex;
 
-/// The number of dummy blocks needed to fill the cache. It must be large enough to spread them
-/// across all cache shards, of which there are up to 256.
+/// The number of dummy blocks needed to fill the cache. There must be enough blocks to spread
+/// across all the cache's shards (up to 256).
 const PIECES: u64 = 4096;
 
 /// The size that one dummy block reports, in bytes.

@@ -339,7 +339,7 @@ fn positions(from_chunk: usize, to_chunk: usize) -> Vec<u32> {
     (from_chunk * CHUNK..to_chunk * CHUNK).map(|at| at as u32).collect()
 }
 
-/// Sorts entry positions by key, newest first for equal keys.
+/// Sorts entry positions by key, with the newest entry first among equal keys.
 ///
 /// The common key prefix is skipped, and the following bytes are compared as an integer. Keys that
 /// still tie, such as keys in the same table, are then sorted in the same way. Each key is
@@ -456,7 +456,8 @@ impl Entries {
         Some(found)
     }
 
-    /// Returns the next visible entry, which may be an older entry for the same key.
+    /// Returns the next visible entry, which may be an older entry for the key that was just
+    /// returned.
     fn advance(&mut self) -> Option<BufferEntry> {
         loop {
             let Some(cursor) = self.cursors.last() else { return self.tail.next() };

@@ -1,5 +1,6 @@
-//! Store integrity checks. Verifies the checksums that the trees write but never check, and the
-//! `STORE` marker, a [small file](skein_files) with no body that marks the store as complete.
+//! Store integrity checks. Verifies the checksums that the trees write but never check. Also
+//! verifies the `STORE` marker, a [small file](skein_files) that has no body and marks the store as
+//! complete.
 
 use super::version_file;
 use crate::disk::shown;

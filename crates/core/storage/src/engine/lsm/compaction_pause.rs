@@ -1,9 +1,10 @@
 //! Compaction throttling: compactions pause periodically under write load.
 //!
 //! Under write load, the CPUs are partly idle because writers wait for one another. Even so, a
-//! compaction that uses the idle time reduces write throughput by up to 40%, regardless of its
-//! priority. In total, compactions need to run less than 10% of the time. They are therefore paced
-//! at about that duty cycle, instead of running at 50% in bursts, and speed up as they fall behind.
+//! compaction that uses the idle time reduces write throughput by up to 40%, whatever priority it
+//! runs at. Overall, compactions can keep up by running less than 10% of the time. They are
+//! therefore paced at about that duty cycle, instead of running at 50% in bursts, and they speed up
+//! if they fall behind.
 
 use super::LsmShared;
 use crate::engine::Keyspace;

@@ -18,8 +18,8 @@ impl LsmShared {
     ) -> lsm_tree::Result<()> {
         let (mut examined, mut dead_files) = (HashSet::new(), HashSet::new());
         while !self.is_closing() {
-            // Fetch the table list again for each file, because holding a reference to it would
-            // keep deleted files on disk.
+            // Fetch the table list again for each file, because holding on to the list would keep
+            // deleted files on disk.
             let is_next = |file: &&Table| {
                 let keys = &file.metadata.key_range;
                 keys.min().starts_with(prefix)
@@ -37,8 +37,8 @@ impl LsmShared {
         Ok(())
     }
 
-    /// Deletes as many of these files as possible. The tree deletes by key range, so a file is kept
-    /// if its range contains a file that must be kept.
+    /// Deletes as many of these files as possible. The tree deletes by key range, so a file is
+    /// skipped if its range covers another file that must be kept.
     fn delete_files(&self, keyspace: Keyspace, ids: &HashSet<u64>) -> lsm_tree::Result<()> {
         // Block compactions, so that no new file can appear in a range between checking the range
         // and deleting it.

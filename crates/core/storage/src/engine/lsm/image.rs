@@ -113,7 +113,7 @@ impl Image {
         Image { parts: RwLock::new(Arc::new(parts)), change: Mutex::default() }
     }
 
-    /// The buffer to write to. It stays the active one while the caller holds the `writer` lock.
+    /// The buffer to write to. It remains active while the caller holds the `writer` lock.
     pub(super) fn active(&self) -> Arc<Buffer> {
         self.parts().active.clone()
     }
@@ -123,7 +123,7 @@ impl Image {
         self.all().0
     }
 
-    /// All buffers, newest first, and the tables, which contain everything that was flushed before.
+    /// Returns all buffers, newest first, and the tables, which contain everything flushed so far.
     pub(super) fn all(&self) -> (Vec<Arc<Buffer>>, Arc<Tables>) {
         let parts = self.parts();
         let buffers = std::iter::once(&parts.active).chain(&parts.frozen).cloned();

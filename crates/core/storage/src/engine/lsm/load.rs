@@ -104,7 +104,7 @@ fn run(shared: &Arc<LsmShared>, orders: &Receiver<Order>) -> Result<(), EngineEr
     Ok(())
 }
 
-/// Returns true when the load was finished, false when it was abandoned.
+/// Returns true if the load finished, or false if it was abandoned.
 fn load(shared: &LsmShared, orders: &Receiver<Order>) -> Result<bool, EngineError> {
     // Keeps [`LsmShared::sweep`] from deleting the unfinished tables.
     let _under_way = shared.begin_compaction();

@@ -24,12 +24,12 @@ use tokio::sync::futures::Notified;
 /// The minimum write buffer size in bytes. A smaller buffer would cause constant checkpointing.
 const WRITE_BUFFER_MIN: u64 = 1 << 16;
 
-/// The number of checkpoint threads. Checkpointing small buffers is dominated by syncs, and syncing
-/// several stores takes little longer than syncing one.
+/// The number of checkpoint threads. The time to checkpoint small buffers is dominated by syncs,
+/// and syncing several stores takes only slightly longer than syncing one.
 const CHECKPOINTERS: usize = 4;
 
-/// Memory and threads for any number of engines. Clones share them. The threads end when the last
-/// clone and the last engine are dropped.
+/// Memory and threads for any number of engines. Clones share these resources. The threads exit
+/// once all clones and engines have been dropped.
 #[derive(Clone)]
 pub struct EnginePool {
     threads: Arc<Threads>,
@@ -60,7 +60,8 @@ pub(super) struct Core {
     wanted: Mutex<Wanted>,
     /// Wakes the threads.
     work: Condvar,
-    /// Wakes writers that wait for space, and closing engines that wait for the threads.
+    /// Wakes writers that are waiting for space, and engines that are waiting for the threads in
+    /// order to close.
     progress: Condvar,
     /// Like `progress`, but for async tasks.
     progress_of_tasks: Notify,
@@ -110,9 +111,9 @@ impl Wanted {
         }
     }
 
-    /// Picks the engine to checkpoint now. Otherwise returns the time of the next retry, if there
-    /// is one. `active` is the number of bytes in active buffers, `budget` the size of the write
-    /// buffer, and `full` indicates whether all of it is in use.
+    /// Picks the next engine to checkpoint. If none is due, returns the time of the next retry, if
+    /// any. `active` is the number of bytes in active buffers, `budget` is the size of the write
+    /// buffer, and `full` indicates whether the whole budget is in use.
     fn next_checkpoint(
         &mut self,
         active: u64,
@@ -155,8 +156,8 @@ impl Wanted {
         Err(self.failed.values().min().copied())
     }
 
-    /// Picks the next compaction of a keyspace for which `of_these` is true. Otherwise returns the
-    /// time of the next retry, if there is one.
+    /// Picks the next compaction among the keyspaces for which `of_these` is true. If none is due,
+    /// returns the time of the next retry, if any.
     fn next_compaction(
         &mut self,
         of_these: impl Fn(Keyspace) -> bool,
@@ -299,8 +300,8 @@ impl StoreRef {
         Ok(Some(engine))
     }
 
-    /// Schedules the engine's directory for deletion when it is no longer in use. Returns false if
-    /// it is already unused; then the caller must delete it.
+    /// Schedules the engine's directory for deletion once the engine is no longer in use. Returns
+    /// false if the engine is already unused, in which case the caller must delete the directory.
     pub(crate) fn delete_when_unused(&self) -> bool {
         match self.0.upgrade() {
             Some(shared) => {

@@ -35,8 +35,8 @@ impl LsmView {
         let seqno = shared.visible.load(Ordering::Acquire);
         *views += 1;
         drop(views);
-        // Drop the buffers that have no relevant entries. This must follow reading the sequence
-        // number, because a batch that the view must include may only just have been added to a
+        // Drop the buffers that have no relevant entries. Do this only after reading the sequence
+        // number, because a batch that the view must include may have only just been added to a
         // buffer.
         parts.iter_mut().for_each(|(buffers, _)| buffers.retain(|buffer| buffer.reaches(first)));
         LsmView { shared: shared.clone(), seqno, first, parts }

@@ -1,5 +1,5 @@
-//! Flips bits and truncates files: the log must return correct data, or an error that locates the
-//! corruption.
+//! Tests that flip bits and truncate files. The log must return either correct data or an error
+//! that gives the location of the corruption.
 
 use super::*;
 use crate::disk::Disk;

@@ -83,8 +83,9 @@ impl Export {
         digest::of(&**self.view(), &self.meta.horizons)
     }
 
-    /// The chunk at a position. It has about `bytes_max` bytes, or more if a single entry is
-    /// larger. It may be nearly empty if most entries are left out. Blocks while it reads.
+    /// Reads the chunk at the given position. Its size is about `bytes_max` bytes, or more if a
+    /// single entry is larger. It may be nearly empty if most entries are omitted. Blocks while
+    /// reading.
     pub fn chunk(&self, at: &ExportPosition, bytes_max: usize) -> Result<ExportChunk, RowsError> {
         let keyspace = at.keyspace();
         let mut chunk = ChunkWriter::new(bytes_max.min(16 << 20));

@@ -15,8 +15,8 @@ use std::sync::{Arc, Mutex};
 
 /// After this many samples in a window, the sampling rate is halved.
 const SAMPLES_PER_STAGE: u32 = 2048;
-/// The minimum number of samples for a hot row when the sampling rate is reduced. With fewer
-/// samples, the row is indistinguishable from uniform load.
+/// The minimum number of samples needed for a row to count as hot when the sampling rate is
+/// reduced. A lower count could occur by chance under uniform load.
 const SAMPLES_MIN: u32 = 3;
 
 /// The samples in the current window. The rate fields hold totals until the window ends.

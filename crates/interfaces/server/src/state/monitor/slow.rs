@@ -60,7 +60,8 @@ pub(crate) fn explain_phases(
     (named.collect(), why)
 }
 
-/// The name of a phase, and what it means if a request spends most of its time there.
+/// The name of a phase, and the explanation to show if a request spends most of its time in that
+/// phase.
 fn words(phase: RequestPhase) -> (&'static str, &'static str) {
     match phase {
         RequestPhase::Receive => (

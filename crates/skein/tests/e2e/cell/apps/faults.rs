@@ -55,7 +55,7 @@ fn each_event_counts_once_while_workers_leaders_and_all_peers_are_killed() {
         .collect();
     let (steps, fan) = (begin("/lab@steps/s", 8001, "30"), begin("/lab@fan", 8002, "100"));
     let mut sums: Vec<u64> = std::thread::scope(|scope| {
-        // Two clients send each call, to different peers.
+        // Each call is sent by two clients, each to a different peer.
         let addrs = &addrs;
         let client = move |client: u64| {
             (0..40).map(move |n| {

@@ -9,7 +9,7 @@ use skein_testkit::{assert_latency, or_skip};
 use std::thread::sleep;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-/// Reads a test parameter that an environment variable can raise for longer runs.
+/// Reads a test parameter, which can be increased through an environment variable for longer runs.
 fn setting(name: &str, default: u64) -> u64 {
     std::env::var(name).map_or(default, |it| it.parse().unwrap())
 }

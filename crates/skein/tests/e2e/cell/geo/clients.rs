@@ -48,8 +48,8 @@ fn ask_for_an_outcome_behind_a_proxy(runtime: &Runtime, world: &World) {
         (response.status, response.body.replace(&ams, of("host")[0].1))
     });
     let client = runtime.block_on(Client::connect(Config::new([proxy]))).unwrap();
-    // Use a short deadline: the client keeps retrying until then, because the next request may
-    // reach cell `ams`.
+    // Use a short deadline. The client keeps retrying until the deadline passes, because the next
+    // request might reach cell `ams`.
     let brief = client.within(Duration::from_millis(300));
     eventually("osl refuses the question", || {
         let outcome = runtime.block_on(brief.tx_status(&TxId::from_be_bytes(&[7])));

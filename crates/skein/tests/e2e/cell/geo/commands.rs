@@ -85,7 +85,7 @@ fn an_operator_plans_applies_watches_and_removes_a_group() {
         &["writer of orders", "switchover` to avoid losing writes", "--yes"],
     );
 
-    // Links long-poll for a second at a time, which must not be logged as slow.
+    // Links long-poll for a second at a time. These requests must not be logged as slow.
     assert!(!ams.complaints().contains("/flock/groups"), "{}", ams.complaints());
     has(&get(&ams.admin, "/metrics").body, &["skein_http_request_seconds_count{route=\"link\"} 0"]);
     has(&in_both(&["remove", "shop", "--yes"]), &["ams has left", "osl has left"]);

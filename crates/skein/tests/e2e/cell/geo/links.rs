@@ -105,7 +105,7 @@ fn no_row_travels_between_different_releases_or_tables_with_different_ids() {
 fn a_link_passes_addresses_that_hang_refuse_or_lead_elsewhere() {
     let world = World::start(&["ams", "osl"]);
     put(&world.server("ams").http, "/carts/a", "1");
-    // The kernel accepts connections to this listener, but it never responds.
+    // The kernel accepts connections to this listener, but no response is ever sent.
     let silent = TcpListener::bind("127.0.0.1:0").unwrap();
     let (ams, osl) = (world.server("ams"), world.server("osl"));
     let mut document = world.document();

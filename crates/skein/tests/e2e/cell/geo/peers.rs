@@ -23,7 +23,7 @@ fn restart(ground: &Ground, peers: &mut Vec<Peer>, position: usize, end: impl Fn
     peers.insert(position, start(ground, host, peers.first(), addrs.each_ref().map(String::as_str)));
 }
 
-/// The rows that links on this peer have applied since it started.
+/// The number of rows that replication links have applied on this peer since the peer started.
 fn applied(peer: &Peer) -> u64 {
     let metrics = get(&peer.server.admin, "/metrics").body;
     let line = metrics.lines().find(|line| line.starts_with("skein_group_rows_applied_total"));

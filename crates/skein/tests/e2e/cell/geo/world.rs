@@ -212,7 +212,7 @@ impl World {
         member.server = Some(server);
     }
 
-    /// The keys of a table, with their values as JSON. Waits until the cell serves it.
+    /// The keys of a table, with their values as JSON. Waits until the cell can serve the table.
     pub fn rows(&self, name: &str, table: &str) -> BTreeMap<String, String> {
         let mut response = None;
         eventually(&format!("{name} serves {table}"), || {

@@ -6,8 +6,8 @@ use skein_model::{ContentType, TxClock, Value};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-/// The rows of one cohort in memory. Returns at most `step` rows at a time, and fails for every
-/// `fails`th chunk.
+/// An in-memory source of one cohort's rows. Returns at most `step` rows at a time, and fails one
+/// in every `fails` chunk requests.
 #[derive(Clone)]
 struct Fixed {
     rows: Arc<Vec<ScanRow>>,

@@ -1,10 +1,10 @@
-//! Corruption tests, which flip bits in and truncate every file in a store.
+//! Corruption tests, which damage each file in a store by flipping bits or truncating it.
 
 use super::*;
 use std::path::PathBuf;
 
-/// Makes a store with several tables in each tree, in the first level and in the last. Returns its
-/// contents.
+/// Creates a store in which each tree has several tables, spread over the first and last levels.
+/// Returns the store's contents.
 fn store(dir: &Path) -> [Entries; 4] {
     let engine = open(dir);
     for round in 1..5 {

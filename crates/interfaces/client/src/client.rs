@@ -215,12 +215,11 @@ async fn first_topology(
             }
             tried += 1;
             let until = deadline.min(Instant::now() + config.attempt);
-            let response = pool.fetch(address, &Call::new(Method::GET, "/flock"), "hello", until).await;
-            if let Ok(response) = &response {
-                unauthenticated = (response.status == 401).then(|| response.refused());
-            }
-            match response.and_then(|response| parse_topology(pool, address, &response)) {
+            match ask_topology(pool, address, "hello", until).await {
                 Ok(topology) => return Ok(topology),
+                Err(Fault::Unauthenticated(why, refused)) => {
+                    (silent, last, unauthenticated) = (true, why, Some(*refused));
+                }
                 Err(Fault::Foreign(found)) => {
                     last = format!("{address} belongs to cell {found}");
                     foreign = Some((address.clone(), found));
@@ -245,10 +244,6 @@ async fn first_topology(
 
 async fn ask_topology(pool: &Pool, address: &str, id: &str, until: Instant) -> Result<Topology, Fault> {
     let response = pool.fetch(address, &Call::new(Method::GET, "/flock"), id, until).await?;
-    parse_topology(pool, address, &response)
-}
-
-fn parse_topology(pool: &Pool, address: &str, response: &HttpResponse) -> Result<Topology, Fault> {
     if response.status != 200 {
         return Err(Fault::Ambiguous(format!("{address}: {}", response.refused())));
     }

@@ -7,6 +7,7 @@
 
 use crate::answer::HttpResponse;
 use crate::config::Token;
+use crate::error::Refused;
 use crate::shared::{RESPONSE_BYTES_MAX, SharedConnection, asking, connect};
 use crate::socket::Connector;
 use crate::topology::Topology;
@@ -88,6 +89,9 @@ impl Call {
 pub(crate) enum Fault {
     /// The peer did not receive the request.
     NotSent(String),
+    /// The peer rejected the credentials while the connection was being opened, and did not receive
+    /// the request.
+    Unauthenticated(String, Box<Refused>),
     /// The peer belongs to a different cell, with the given ID, and did not receive the request.
     Foreign(CellId),
     /// The peer may have received the request.
@@ -430,7 +434,15 @@ impl Pool {
             hello.headers_mut().extend(asking());
         }
         let (cell, mut opened) = match timeout_at(until, meet(sender, hello)).await {
-            Ok(Ok(met)) => met,
+            Ok(Ok(Ok(met))) => met,
+            Ok(Ok(Err(refused))) if refused.status == 401 => {
+                self.failed(address);
+                return Err(Fault::Unauthenticated(
+                    format!("{address} returned {refused}"),
+                    Box::new(refused),
+                ));
+            }
+            Ok(Ok(Err(refused))) => return Err(not_sent(format!("it returned {refused}"))),
             Ok(Err(why)) => return Err(not_sent(why)),
             Err(_) => return Err(not_sent("no response".to_owned())),
         };
@@ -472,8 +484,11 @@ impl Pool {
 }
 
 /// Requests the peer's cell ID. If the request asks for a shared connection, the peer may respond
-/// over that connection.
-async fn meet(mut sender: Sender, hello: Request<Full<Bytes>>) -> Result<(CellId, Opened), String> {
+/// over that connection. The inner error is a rejection by the peer.
+async fn meet(
+    mut sender: Sender,
+    hello: Request<Full<Bytes>>,
+) -> Result<Result<(CellId, Opened), Refused>, String> {
     let response = sender.send_request(hello).await.map_err(|why| why.to_string())?;
     let (status, body, opened) = if response.status() == StatusCode::SWITCHING_PROTOCOLS {
         let (connection, first) = SharedConnection::begin(response).await.map_err(|why| why.to_string())?;
@@ -486,11 +501,8 @@ async fn meet(mut sender: Sender, hello: Request<Full<Bytes>>) -> Result<(CellId
         (status, body.map_err(|why| why.to_string())?.to_bytes(), Opened::Plain(sender))
     };
     if status != 200 {
-        // The problem document gives the reason, such as a revoked token.
-        let problem = serde_json::from_slice::<serde_json::Value>(&body).unwrap_or_default();
-        let detail = problem["detail"].as_str().map(|it| format!(": {it}")).unwrap_or_default();
-        return Err(format!("it returned {status}{detail}"));
+        return Ok(Err(HttpResponse { status, headers: Default::default(), body }.refused()));
     }
     let topology = Topology::parse(&body).map_err(|why| why.to_string())?;
-    Ok((topology.cell, opened))
+    Ok(Ok((topology.cell, opened)))
 }

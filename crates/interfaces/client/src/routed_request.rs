@@ -212,7 +212,7 @@ impl Inner {
                     }
                 }
             }
-            Err(Fault::NotSent(why)) => {
+            Err(Fault::NotSent(why) | Fault::Unauthenticated(why, _)) => {
                 progress.last = why;
                 Weighed::Again(None)
             }

@@ -340,7 +340,9 @@ impl SliceTask {
         let until = (*deadline).min(Instant::now() + self.silence());
         let response = match self.inner.pool.start(address, &call, id, until).await {
             Ok((_, response)) => response,
-            Err(Fault::NotSent(why) | Fault::Ambiguous(why)) => return Ended::Broken(why),
+            Err(Fault::NotSent(why) | Fault::Unauthenticated(why, _) | Fault::Ambiguous(why)) => {
+                return Ended::Broken(why);
+            }
             Err(Fault::Foreign(cell)) => return Ended::Broken(format!("{address} belongs to cell {cell}")),
         };
         let (head, body) = response.into_parts();

@@ -82,7 +82,7 @@ fn a_table_forgets_what_its_own_retention_no_longer_covers() {
             _ => Some(reply),
         }
     });
-    let oldest = problem_saying(&refused, 410, "history-gone", "oldest")["oldest"].as_u64().unwrap();
+    let oldest = problem_saying(&refused, 410, "history-gone", "no longer kept")["oldest"].as_u64().unwrap();
     assert!(second < oldest, "{oldest}");
     problem(&at("/short/a", first), 410, "history-gone");
     problem(&ask(&server.http, "GET", &format!("/short?until={first}"), &[], b""), 410, "history-gone");

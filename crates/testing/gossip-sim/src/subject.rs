@@ -5,7 +5,7 @@ use crate::engine::{Io, Node, Protocol};
 use bytes::{BufMut, Bytes, BytesMut};
 use std::time::Duration;
 
-/// A category of message kinds.
+/// A broad category of messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Class {
     /// Heartbeats.

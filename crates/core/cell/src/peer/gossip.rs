@@ -577,8 +577,8 @@ impl Driver {
     fn quoted(&mut self, facts: &BTreeMap<String, Bytes>) {
         let began =
             facts.get(fact::BEGAN).and_then(|text| std::str::from_utf8(text).ok()?.parse::<u64>().ok());
-        // Only a different process start time proves that the attributes are not this process's
-        // own.
+        // Assume that this process published the attributes, unless they contain a different start
+        // time.
         let Some(began) = began.filter(|began| *began != self.wall) else { return };
         let now = Instant::now();
         let was_certain = self.view.duplicate.as_ref().is_some_and(|duplicate| duplicate.is_certain(now));

@@ -9,7 +9,7 @@ const INLINE: usize = 24;
 pub struct Index {
     first: [u8; INLINE],
     /// The key bytes of the rows that do not fit inline.
-    #[expect(clippy::box_collection, reason = "every peer has one, and hardly any needs it")]
+    #[expect(clippy::box_collection, reason = "few peers outgrow the inline array")]
     rest: Option<Box<Vec<u8>>>,
 }
 

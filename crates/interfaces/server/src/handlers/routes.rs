@@ -90,7 +90,7 @@ const MIN: Parameter = Parameter::query("min", "With `add`: the smallest allowed
 const MAX: Parameter = Parameter::query("max", "With `add`: the largest allowed result.");
 const POINTER: Parameter = Parameter::query("at", "With `add`: the JSON Pointer of the number.");
 const APPEND: Parameter =
-    Parameter::query("append", "Append the body to the value. This flag needs no value.");
+    Parameter::query("append", "Append the body to the row's value. This flag takes no argument.");
 const CREATE: Parameter = Parameter::query("create", "Treat a missing row as {}. This flag needs no value.");
 
 /// The parameters and headers accepted by each row operation. When several operations share a path

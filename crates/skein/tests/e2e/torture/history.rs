@@ -51,7 +51,7 @@ fn scan(connection: &mut Connection, tables: &[&'static str], pick: &str) -> Res
     Ok(history)
 }
 
-/// Computes the newest versions from a history, without deleted rows.
+/// Returns the newest version of each row in the history, omitting deleted rows.
 pub fn newest(history: &History) -> History {
     history
         .iter()

@@ -33,8 +33,8 @@ const ROW_BYTES: usize = 256 << 10;
 /// cover less time.
 const STEP: Duration = Duration::from_secs(1);
 const STEP_MIN: Duration = Duration::from_millis(100);
-/// The maximum number of key ranges with different progress. Each restart of the pass adds at most
-/// two.
+/// The maximum number of key ranges whose progress is tracked separately. Each restart of the pass
+/// adds at most two.
 const AHEAD_MAX: usize = 256;
 /// How long to wait for a cohort without a leader.
 const TIMEOUT: Duration = Duration::from_secs(20);

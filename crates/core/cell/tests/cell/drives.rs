@@ -1,6 +1,6 @@
-//! Tests a peer with several drives: crashes at every sync of a move, and drives that have changed
-//! unexpectedly. Everything runs on one thread, so an image captures all drives at the same
-//! instant.
+//! Tests how a peer with several drives handles unexpected changes to its drives, and a crash at
+//! each fsync while a replica moves between drives. Everything runs on one thread, so a disk image
+//! captures all drives at the same instant.
 
 use crate::peers::{Peers, TABLE, hosts, key, soon, value, whole_table};
 use skein_api::alerts::AlertKind;

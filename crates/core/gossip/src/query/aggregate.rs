@@ -102,7 +102,7 @@ impl Aggregate {
             Self::Histogram { bounds, .. } => {
                 let fine = (1..=BOUNDS_MAX).contains(&bounds.len()) && bounds.is_sorted_by(|a, b| a < b);
                 (!fine).then_some(
-                    "the histogram bounds are not in ascending order, or their number is out of range",
+                    "the histogram bounds are not in ascending order, or there are too few or too many",
                 )
             }
             Self::TopPeers { k, .. } => {

@@ -1,4 +1,4 @@
-//! Tests Skein's gossip for problems that another implementation of the same papers has at scale.
+//! Checks that Skein avoids the scaling problems of another HyParView and Plumtree implementation.
 //! `bench-compare/gossip` measures that implementation in the same simulator.
 
 use skein_gossip_sim::{Cluster, Death, Node};

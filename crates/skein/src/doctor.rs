@@ -468,13 +468,14 @@ fn check_store(dir: &Path) -> Result<(VerifyReport, StorePlace), EngineError> {
     // No compaction threads: the check must not rewrite what it checks.
     let options = EngineOptions { cache_bytes: 8 << 20, compaction_threads: 0, ..EngineOptions::default() };
     let engine: Arc<dyn Engine> = Arc::new(LsmEngine::open(dir, options)?);
-    let report = engine.verify()?;
     let damaged = |detail: String| EngineError::Damaged { what: dir.display().to_string(), detail };
     let rests_on = match Rows::open(engine.clone()) {
         Ok(rows) => rows_rest_on(&rows).map_err(|e| damaged(e.to_string())),
         Err(RowsError::Engine(e)) => Err(e),
         Err(e) => Err(damaged(e.to_string())),
     };
+    // Opening the rows has told the engine which values must still exist.
+    let report = engine.verify()?;
     let place = StorePlace {
         reached: engine.durable_position(),
         // Ignore this error if the report already lists damage.

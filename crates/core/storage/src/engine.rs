@@ -10,7 +10,7 @@ mod lsm;
 mod mem;
 
 pub(crate) use lsm::StoreRef;
-pub use lsm::{EngineOptions, EnginePool, LsmEngine};
+pub use lsm::{BlobRef, EngineOptions, EnginePool, LsmEngine};
 pub use mem::{Fault, MemEngine};
 
 use bytes::Bytes;
@@ -22,7 +22,7 @@ use std::sync::Arc;
 
 /// The maximum target block size. A key or value returned by an engine pins its whole block in
 /// memory. A value of at least this size always ends its block, but a shorter value may share a
-/// block with a following 16 MiB value.
+/// block with a much longer value.
 pub(crate) const BLOCK_BYTES_MAX: usize = 16 << 10;
 
 /// Returns an equal value that pins at most [`BLOCK_BYTES_MAX`] additional bytes in memory.
@@ -87,6 +87,8 @@ pub const ENGINE_KEY: u8 = 0;
 pub struct WriteBatch {
     /// Indexed by [`Keyspace::slot`]. `None` is a deletion. The last entry for a key wins.
     entries: [Vec<(Bytes, Option<Bytes>)>; 4],
+    /// The values of the `Past` entries at these positions.
+    blobs: Vec<(usize, BlobRef)>,
     bytes: u64,
 }
 
@@ -100,6 +102,13 @@ impl WriteBatch {
     pub fn push(&mut self, keyspace: Keyspace, key: Bytes, value: Bytes) {
         self.bytes += (key.len() + value.len()) as u64;
         self.entries[keyspace.slot()].push((key, Some(value)));
+    }
+
+    /// Stores a value from [`Engine::peek`] under `key` in [`Keyspace::Past`]. The batch must be
+    /// the next one that is written to the same engine.
+    pub fn push_blob(&mut self, key: Bytes, value: BlobRef) {
+        self.blobs.push((self.entries[Keyspace::Past.slot()].len(), value));
+        self.push(Keyspace::Past, key, Bytes::new());
     }
 
     /// Deletes `key`.
@@ -124,17 +133,55 @@ impl WriteBatch {
     }
 }
 
+/// The number of bytes at the start of a value that are available without reading a blob file.
+pub const VALUE_PREFIX_BYTES: usize = 9;
+
+/// The start of a value, and its length.
+#[derive(Debug, Clone, Copy)]
+pub struct ValuePrefix<'a> {
+    /// The whole value or, in `Head` and `Past`, at least its first [`VALUE_PREFIX_BYTES`] bytes.
+    pub bytes: &'a [u8],
+    /// The length of the whole value, in bytes.
+    pub len: usize,
+}
+
+impl ValuePrefix<'_> {
+    /// The prefix that consists of a whole value.
+    pub fn whole(bytes: &[u8]) -> ValuePrefix<'_> {
+        ValuePrefix { bytes, len: bytes.len() }
+    }
+}
+
+/// The result of [`Engine::peek`].
+#[derive(Debug)]
+pub enum Peeked {
+    /// The whole value.
+    Value(Bytes),
+    /// A large value that has not been read.
+    Blob(BlobRef),
+}
+
+/// The purpose of a [`DropFilter`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum FilterUse {
+    /// The filter is called once for each entry of a compaction.
+    Compaction,
+    /// The filter is called for arbitrary entries, and must have no side effects.
+    Query,
+}
+
 /// A predicate that receives an entry's key and value, and returns whether compaction may drop the
 /// entry permanently.
-pub type DropFilter = Arc<dyn Fn(&[u8], &[u8]) -> bool + Send + Sync>;
+pub type DropFilter = Arc<dyn Fn(&[u8], ValuePrefix<'_>) -> bool + Send + Sync>;
 
 /// Creates the [`DropFilter`] for one compaction, given the keyspace and the engine's durable
 /// position when the compaction starts.
 ///
 /// The filter may depend only on state written at or below that position. Dropping an entry is
 /// permanent, so a crash must not be able to roll back the horizon (garbage collection threshold)
-/// that allowed the entry to be dropped.
-pub type DropRule = Arc<dyn Fn(Keyspace, u64) -> DropFilter + Send + Sync>;
+/// that allowed the entry to be dropped. An entry that matches one filter must match all later
+/// filters, because its blob may be deleted before the entry is.
+pub type DropRule = Arc<dyn Fn(Keyspace, u64, FilterUse) -> DropFilter + Send + Sync>;
 
 /// A future that delays a writer while flushes catch up; see [`Engine::room`].
 pub type Wait = Pin<Box<dyn Future<Output = ()> + Send>>;
@@ -157,6 +204,11 @@ pub trait Engine: Send + Sync + 'static {
     /// Returns the newest value of a key, which may not be visible to views yet. A value that
     /// matches the drop rule may still be returned, even after a compaction has dropped it.
     fn get(&self, keyspace: Keyspace, key: &[u8]) -> Result<Option<Bytes>, EngineError>;
+
+    /// Like [`Engine::get`] for [`Keyspace::Head`], but avoids reading a large value.
+    fn peek(&self, key: &[u8]) -> Result<Option<Peeked>, EngineError> {
+        Ok(self.get(Keyspace::Head, key)?.map(Peeked::Value))
+    }
 
     /// Whether a short range read through a view currently costs about as much as a few point
     /// lookups. This is true if the read would not wait for a lock held across a disk sync, and
@@ -195,6 +247,13 @@ pub trait Engine: Send + Sync + 'static {
     /// for a long time.
     fn compact(&self, keyspace: Keyspace) -> Result<(), EngineError>;
 
+    /// Frees the space of large values that were overwritten or that match the drop rule, which
+    /// compactions do not. Returns the bytes of garbage that are left for a later call. Blocks,
+    /// possibly for a long time.
+    fn collect_blobs(&self) -> Result<u64, EngineError> {
+        Ok(0)
+    }
+
     /// Deletes the files in which all keys have this prefix and all entries are `dead`. Unlike a
     /// compaction it needs no space for copies. Blocks while it reads these files.
     ///
@@ -217,13 +276,15 @@ pub trait Engine: Send + Sync + 'static {
     /// Returns the engine's size statistics and counters.
     fn stats(&self) -> EngineStats;
 
-    /// The files of a keyspace. Empty if there are none yet, or if the engine has no files.
+    /// The files of a keyspace. Empty if there are none yet, or if the engine has no files. `Head`
+    /// includes the blob files, with one span for each eight-byte key prefix in a file.
     fn files(&self, _: Keyspace) -> Vec<FileSpan> {
         Vec::new()
     }
 
     /// The size of a keyspace in bytes, including write buffers, grouped by eight-byte key prefix
     /// (as a big-endian number). Empty for an engine without files. Blocks while reading new files.
+    /// `Head` includes the blob files.
     fn bytes_by_prefix(&self, _: Keyspace) -> Result<std::collections::BTreeMap<u64, u64>, EngineError> {
         Ok(Default::default())
     }
@@ -264,6 +325,9 @@ pub trait Load: Send {
 /// occurs.
 pub type Range<'a> = Box<dyn Iterator<Item = Result<(Bytes, Bytes), EngineError>> + Send + 'a>;
 
+/// Decides from a key and the start of its value whether the whole value is needed.
+pub type NeedsValue<'a> = Box<dyn Fn(&[u8], &[u8]) -> bool + Send + 'a>;
+
 /// A point-in-time snapshot of all keyspaces.
 pub trait View: Send {
     /// The value of a key.
@@ -281,6 +345,18 @@ pub trait View: Send {
         keyspace: Keyspace,
         from: Bound<&[u8]>,
         to: Bound<&[u8]>,
+    ) -> Range<'a> {
+        self.range_partially(order, keyspace, (from, to), Box::new(|_, _| true))
+    }
+
+    /// Like [`View::range_in`], but may truncate a value of `Head` or `Past` to its first
+    /// [`VALUE_PREFIX_BYTES`] bytes if it is not needed.
+    fn range_partially<'a>(
+        &'a self,
+        order: Order,
+        keyspace: Keyspace,
+        bounds: (Bound<&[u8]>, Bound<&[u8]>),
+        needs_value: NeedsValue<'a>,
     ) -> Range<'a>;
 }
 
@@ -289,6 +365,8 @@ pub trait View: Send {
 pub struct EngineStats {
     /// Bytes in table files, by keyspace in the order of [`Keyspace::ALL`].
     pub disk_bytes: [u64; 4],
+    /// Bytes in blob files, which hold the large values of `Head` and `Past`.
+    pub blob_bytes: u64,
     /// The entry count per keyspace. Overwritten entries are counted until a compaction drops them.
     pub entries: [u64; 4],
     /// The table file count per keyspace.
@@ -317,7 +395,12 @@ pub struct EngineStats {
 }
 
 impl EngineStats {
-    /// A keyspace's disk usage, in bytes.
+    /// The size of all table files and blob files, in bytes.
+    pub fn total_disk_bytes(&self) -> u64 {
+        self.disk_bytes.iter().sum::<u64>() + self.blob_bytes
+    }
+
+    /// The size of a keyspace's table files, in bytes.
     pub fn disk_bytes_of(&self, keyspace: Keyspace) -> u64 {
         self.disk_bytes[keyspace.slot()]
     }
@@ -343,6 +426,7 @@ impl EngineStats {
             self.tables[slot] += other.tables[slot];
             self.l0_runs[slot] = self.l0_runs[slot].max(other.l0_runs[slot]);
         }
+        self.blob_bytes += other.blob_bytes;
         self.memtable_bytes += other.memtable_bytes;
         self.versions_reclaimed += other.versions_reclaimed;
         self.checkpoints += other.checkpoints;

@@ -41,14 +41,14 @@ pub use retention::Horizons;
 pub use scan::{ChunkBudget, ScanPosition, ScanRow, ScanSpec};
 pub use transfer::{Export, ExportChunk, ExportPosition, Import, ImportError, Imported};
 
-use crate::engine::{Engine, EngineError, EngineStats, Keyspace, VerifyReport, View};
+use crate::engine::{BlobRef, Engine, EngineError, EngineStats, Keyspace, Peeked, VerifyReport, View};
 use bytes::Bytes;
 use garbage::{Garbage, lock};
 use retention::{Retention, is_forgotten_tombstone};
 use skein_model::large::TABLE_IDS_END;
 use skein_model::planted::{self, Bug};
 use skein_model::system_tables::FIRST_CHUNKS;
-use skein_model::{Origin, TableId, TableState, Ttl, TxClock, TxId, Value, VersionInfo, read_locked};
+use skein_model::{Order, Origin, TableId, TableState, Ttl, TxClock, TxId, Value, VersionInfo, read_locked};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Bound, RangeInclusive};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -232,7 +232,9 @@ impl Rows {
         let empty = meta.applied.is_none() && engine.stats().entries.iter().all(|entries| *entries == 0);
         let retention = Arc::new(Retention::new(meta.horizons.clone()));
         let rule = retention.clone();
-        engine.set_drop_rule(Arc::new(move |keyspace, position| rule.rule(keyspace, position)));
+        engine.set_drop_rule(Arc::new(move |keyspace, position, used_for| {
+            rule.rule(keyspace, position, used_for)
+        }));
         // Use the ceiling as the upper bound on stored timestamps. Any later versions belong to log
         // entries that are about to be replayed.
         let latest = if empty || meta.ceiling != TxClock::ZERO { meta.ceiling } else { TxClock::MAX };
@@ -265,7 +267,7 @@ impl Rows {
     /// Like [`Rows::latest`]. Also returns the number of bytes that the engine had to read.
     pub fn latest_with_size(&self, table: TableId, key: &[u8]) -> Result<(Latest, usize), RowsError> {
         let head_key = codec::head_key(table, key);
-        let Some(head) = self.engine().get(Keyspace::Head, &head_key)? else {
+        let Some((head, _)) = self.head_metadata(&head_key)? else {
             return Ok((Latest::default(), 0));
         };
         let damaged = |e| RowsError::undecodable(Keyspace::Head, &head_key, e);
@@ -278,6 +280,20 @@ impl Rows {
             Latest { time, live, ttl: codec::decode_absolute_ttl(&head).map_err(damaged)?, origin },
             head.len(),
         ))
+    }
+
+    /// Looks up a head. If it is in a blob file, also returns a reference to it, and truncates it
+    /// unless it [has a TTL or an origin](codec::has_ttl_or_origin).
+    #[inline]
+    fn head_metadata(&self, head_key: &[u8]) -> Result<Option<(Bytes, Option<BlobRef>)>, RowsError> {
+        Ok(match self.engine().peek(head_key)? {
+            None => None,
+            Some(Peeked::Value(head)) => Some((head, None)),
+            Some(Peeked::Blob(blob)) if codec::has_ttl_or_origin(blob.prefix().bytes) => {
+                self.engine().get(Keyspace::Head, head_key)?.map(|head| (head, Some(blob)))
+            }
+            Some(Peeked::Blob(blob)) => Some((Bytes::copy_from_slice(blob.prefix().bytes), Some(blob))),
+        })
     }
 
     /// The newest version of a row as it is stored, even if its value has expired. `None` if the
@@ -487,7 +503,18 @@ impl Rows {
             lock(&inner.garbage).end(*keyspace, recount, done.is_ok());
             done?;
         }
-        Ok(())
+        if keyspaces.iter().any(|it| *it != Keyspace::Tx) { self.collect_blobs() } else { Ok(()) }
+    }
+
+    /// Frees the space of unreadable large values. Whatever may be left is counted as garbage, so
+    /// that a later reclaim retries.
+    fn collect_blobs(&self) -> Result<(), RowsError> {
+        let left = self.engine().collect_blobs();
+        let bytes = left.as_ref().map_or_else(|_| self.stats().blob_bytes / 20, |left| *left);
+        let mut garbage = garbage::Additions::default();
+        garbage.add(garbage::Superseded::blobs(TableId(0), bytes));
+        lock(&self.inner.garbage).add(garbage);
+        Ok(left.map(drop)?)
     }
 
     /// See [`Engine::damage`].
@@ -515,7 +542,10 @@ fn table_ids(view: &dyn View, ids: RangeInclusive<u64>) -> Result<Vec<TableId>, 
     let (mut tables, mut from) = (Vec::new(), Some(*ids.start()));
     while let Some(at_least) = from {
         let bound = at_least.to_be_bytes();
-        let Some(entry) = view.range(Keyspace::Head, Bound::Included(&bound), Bound::Unbounded).next() else {
+        let bounds = (Bound::Included(&bound[..]), Bound::Unbounded);
+        let mut heads =
+            view.range_partially(Order::Ascending, Keyspace::Head, bounds, Box::new(|_, _| false));
+        let Some(entry) = heads.next() else {
             break;
         };
         let (key, _) = entry?;

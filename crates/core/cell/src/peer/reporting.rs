@@ -29,7 +29,7 @@ impl PeerState {
             }
             let stats = cohort.rows().stats();
             led.push(LedStatus {
-                bytes: stats.disk_bytes.iter().sum::<u64>() + stats.memtable_bytes,
+                bytes: stats.total_disk_bytes() + stats.memtable_bytes,
                 rows: cohort.rows().row_estimate(),
                 import: cohort.ownership().import.as_ref().map(|it| self.import_status(group, it)),
                 waits_for: self.waits_for(group),

@@ -138,7 +138,10 @@ impl Store {
         let stats = stats(cohort).await;
         let mut due = Vec::new();
         for ((keyspace, garbage), wait) in Rows::RECLAIMED.into_iter().zip(garbage).zip(&mut self.waits) {
-            let is_due = wait.is_due(garbage, stats.disk_bytes_of(keyspace), at_once_bytes, elapsed);
+            // A reclaim of rows may have to rewrite every blob file.
+            let blob_bytes = if keyspace == Keyspace::Tx { 0 } else { stats.blob_bytes };
+            let is_due =
+                wait.is_due(garbage, stats.disk_bytes_of(keyspace) + blob_bytes, at_once_bytes, elapsed);
             if is_due || asked && (garbage.freed != 0 || !garbage.counted) {
                 due.push(keyspace);
             }
@@ -204,7 +207,7 @@ impl Job for ReclaimSpace {
                 break;
             }
             report.progress(format_args!("compacting group {} to free {} bytes", due.group, due.freed));
-            let (bytes, began) = (disk_bytes(&stats(&due.cohort).await), Instant::now());
+            let (bytes, began) = (stats(&due.cohort).await.total_disk_bytes(), Instant::now());
             let has_room = peer.reclaim(&due).await;
             let took = began.elapsed();
             if let Some(store) = self.stores.get_mut(&due.group) {
@@ -239,11 +242,6 @@ async fn stats(cohort: &Cohort) -> EngineStats {
     skein_storage::blocking(move || rows.stats()).await.unwrap_or_default()
 }
 
-/// The size of a store on disk.
-fn disk_bytes(stats: &EngineStats) -> u64 {
-    stats.disk_bytes.iter().sum()
-}
-
 impl PeerState {
     /// Runs the reclaims that are due in one store. Returns whether there was enough space for all
     /// of them.
@@ -270,7 +268,7 @@ impl PeerState {
             Err(error) => Err(error),
         };
         let after = stats(cohort).await;
-        let freed = disk_bytes(&before).saturating_sub(disk_bytes(&after));
+        let freed = before.total_disk_bytes().saturating_sub(after.total_disk_bytes());
         if let Err(error) = &done {
             tracing::warn!(%group, error, "cannot reclaim space from deleted data; retrying later");
         } else if freed != 0 {

@@ -156,7 +156,7 @@ impl PeerState {
     fn is_short_of_space(&self) -> bool {
         // Ask for at least one byte: a new store has no files yet, and even a full drive has room
         // for zero bytes.
-        let wanted = |drive: &Drive| 1 + drive.stores.stats().disk_bytes.iter().sum::<u64>() / 4;
+        let wanted = |drive: &Drive| 1 + drive.stores.stats().total_disk_bytes() / 4;
         let has_room = |drive: &Drive| drive.space.has_room_for(wanted(drive));
         !self.drive_set.in_use().iter().all(|drive| has_room(drive))
     }

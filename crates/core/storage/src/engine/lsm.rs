@@ -5,7 +5,8 @@
 //! [`LsmShared::visible`] then publishes the batch, because views read only lower sequence numbers.
 //! A checkpoint freezes all four buffers together between two writes, and flushes them in the order
 //! of [`Keyspace::ALL`]. The engine needs no journal, because the write-ahead log provides
-//! durability. The trees' built-in memtables are not used.
+//! durability. The trees' built-in memtables are not used. Large values are kept outside the trees,
+//! in [`blobs`].
 //!
 //! Every block of a table (data, index, filter, meta) carries a 128-bit xxh3 hash of its bytes and
 //! a checksum of its header, which `lsm-tree` verifies on each read from disk. That crate verifies
@@ -14,6 +15,9 @@
 
 mod background;
 mod ballast;
+mod blob_file;
+mod blob_gc;
+mod blobs;
 mod buffer;
 mod check;
 mod checkpoint;
@@ -26,17 +30,19 @@ mod merge;
 mod newest;
 mod pool;
 mod prefix_sizes;
+mod stored_value;
 mod sweep;
-mod value_compression;
 mod version_file;
 mod view;
+mod writeback;
 
 use super::{
-    DropFilter, DropRule, Engine, EngineError, EngineStats, FileSpan, Keyspace, Load, VerifyReport, View,
-    Wait, WriteBatch,
+    DropFilter, DropRule, Engine, EngineError, EngineStats, FileSpan, Keyspace, Load, Peeked, VerifyReport,
+    View, Wait, WriteBatch,
 };
 use crate::blocking::blocking_here;
 use crate::disk::shown;
+pub use blobs::BlobRef;
 use bytes::Bytes;
 use filter::RuleSlot;
 use image::Image;
@@ -50,15 +56,13 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, RwLock, RwLockReadGuard};
 use std::time::Duration;
+use stored_value::BlobPointer;
 use view::LsmView;
 
 /// The maximum number of wait intervals (`ROUND`) in a write stall. An interval ends early when a
 /// flush or compaction completes.
 const ROUNDS_MAX: u32 = 25;
 const ROUND: Duration = Duration::from_millis(200);
-/// The maximum time for which a write is throttled when merging level 0 would need too much memory.
-/// It is well below request timeouts.
-const THROTTLE_MAX: Duration = Duration::from_secs(1);
 
 /// The number of runs at which writes stall, as counted by [`LsmShared::note_runs`].
 const L0_RUNS_MAX: u64 = 24;
@@ -114,6 +118,10 @@ struct LsmShared {
     trees: [Tree; 4],
     /// The buffers and tables that readers search in each keyspace, indexed by [`Keyspace::slot`].
     images: [Image; 4],
+    /// Changes only under the `views` lock.
+    blobs: RwLock<Arc<blobs::BlobFiles>>,
+    /// Locked during garbage collection of blob files.
+    collecting: Mutex<()>,
     /// Assigns sequence numbers to batches and to the trees' own version changes.
     sequence: SequenceNumberCounter,
     /// Writes with a sequence number below this value are visible to views.
@@ -141,8 +149,6 @@ struct LsmShared {
     unflushed: AtomicU64,
     /// The highest number of sorted runs in level 0 of any tree.
     l0_runs: AtomicU64,
-    /// Whether merging level 0 of some tree would take too much memory.
-    is_too_wide: AtomicBool,
     rule: Arc<RuleSlot>,
     stalled: AtomicBool,
     /// Set when an async task has already waited out a write stall, so that its next write does not
@@ -226,6 +232,19 @@ impl LsmEngine {
         check::before_open(dir)
     }
 
+    /// Decodes the result of [`LsmShared::stored`].
+    #[inline]
+    fn decode(&self, keyspace: Keyspace, key: &[u8], stored: Bytes) -> Result<Option<Bytes>, EngineError> {
+        let Some(pointer) = BlobPointer::decode(&stored) else {
+            return stored_value::decode(stored).map(Some).map_err(|e| self.shared.read_error(keyspace, e));
+        };
+        match self.shared.blob_file(pointer.file).map_or(Ok(None), |file| file.read(&pointer))? {
+            // The blob may have been collected since the lookup. A view is not subject to this race.
+            None => self.view()?.get(keyspace, key),
+            value => Ok(value),
+        }
+    }
+
     /// A weak reference to this engine.
     pub(crate) fn store_ref(&self) -> StoreRef {
         StoreRef::to(&self.shared)
@@ -278,6 +297,8 @@ impl LsmShared {
         let position = read_position(&trees[Keyspace::Meta.slot()], dir)?;
         let shared = Arc::new(LsmShared {
             number: core.number_engine(),
+            blobs: RwLock::new(Arc::new(blobs::open(dir, &core.files)?)),
+            collecting: Mutex::default(),
             core,
             handles: AtomicUsize::new(0),
             closed: AtomicBool::new(true),
@@ -295,7 +316,6 @@ impl LsmShared {
             active: AtomicU64::new(0),
             unflushed: AtomicU64::new(0),
             l0_runs: AtomicU64::new(0),
-            is_too_wide: AtomicBool::new(false),
             rule,
             stalled: AtomicBool::new(false),
             waited: AtomicBool::new(false),
@@ -354,7 +374,7 @@ fn open_tree(config: Config, path: &Path) -> Result<Tree, EngineError> {
         Ok(Ok(AnyTree::Standard(tree))) => Ok(tree),
         Ok(Ok(AnyTree::Blob(_))) => Err(EngineError::Damaged {
             what: shown(path),
-            detail: "the LSM tree uses key-value separation, which Skein never enables".to_owned(),
+            detail: "the LSM tree has a type that Skein never creates".to_owned(),
         }),
         Ok(Err(e)) => Err(check::tree_error(path, e)),
         Err(_) => {
@@ -474,15 +494,6 @@ impl LsmShared {
     /// Like [`LsmShared::wait_for_room`], but for async tasks. The next write does not stall again.
     /// Any error is returned by that write rather than by this method.
     async fn room(self: Arc<Self>) {
-        let narrowed = async {
-            while let progress = self.core.progressed()
-                && self.is_too_wide.load(Ordering::Relaxed)
-                && lock(&self.unmerged).iter().all(Option::is_none)
-            {
-                progress.await;
-            }
-        };
-        let _ = tokio::time::timeout(THROTTLE_MAX, narrowed).await;
         for _ in 0..ROUNDS_MAX {
             // Register for the notification before checking, to avoid a lost wakeup.
             let progress = self.core.progressed();
@@ -503,6 +514,7 @@ impl LsmShared {
         let sizes = self.images.each_ref().map(Image::sizes);
         EngineStats {
             disk_bytes: sizes.map(|it| it.disk_bytes),
+            blob_bytes: self.blob_files().values().map(|file| file.file_bytes).sum(),
             // Include buffered keys, because a small store may be entirely in memory.
             entries: std::array::from_fn(|slot| {
                 let buffered = self.images[slot].buffers().iter().map(|buffer| buffer.keys()).sum::<usize>();
@@ -523,6 +535,16 @@ impl LsmShared {
         }
     }
 
+    /// The newest value of a key, in its stored form.
+    #[inline]
+    fn stored(&self, keyspace: Keyspace, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
+        let newest = || match keyspace {
+            Keyspace::Head => self.core.newest.get(self.number, key),
+            Keyspace::Past | Keyspace::Tx | Keyspace::Meta => None,
+        };
+        self.images[keyspace.slot()].get(key, newest).map_err(|e| self.read_error(keyspace, e))
+    }
+
     fn read_error(&self, keyspace: Keyspace, error: lsm_tree::Error) -> EngineError {
         match check::tree_error(&self.path(keyspace), error) {
             EngineError::Damaged { what, detail } => self.blame(keyspace, what, detail),
@@ -533,7 +555,10 @@ impl LsmShared {
     /// Like [`LsmShared::read_error`], but also records corruption, because a background task has
     /// no caller to report it to.
     fn compaction_error(&self, keyspace: Keyspace, error: lsm_tree::Error) -> EngineError {
-        let error = self.read_error(keyspace, error);
+        self.record_damage(self.read_error(keyspace, error))
+    }
+
+    fn record_damage(&self, error: EngineError) -> EngineError {
         if let EngineError::Damaged { .. } = error {
             self.damage.get_or_init(|| error.to_string());
         }
@@ -572,7 +597,11 @@ impl Engine for LsmEngine {
         let seqno = shared.sequence.next();
         let mut bytes = 0;
         for keyspace in Keyspace::ALL {
-            let entries = batch.take(keyspace);
+            let mut entries = batch.take(keyspace);
+            entries.iter_mut().for_each(|(_, value)| *value = value.take().map(stored_value::encode));
+            if keyspace == Keyspace::Past {
+                batch.blobs.iter().for_each(|(at, blob)| entries[*at].1 = Some(blob.pointer.encode()));
+            }
             if entries.is_empty() {
                 continue;
             }
@@ -592,18 +621,21 @@ impl Engine for LsmEngine {
     }
 
     fn room(&self) -> Option<Wait> {
-        let waits = self.shared.is_behind() || self.shared.is_too_wide.load(Ordering::Relaxed);
-        waits.then(|| Box::pin(self.shared.clone().room()) as Wait)
+        self.shared.is_behind().then(|| Box::pin(self.shared.clone().room()) as Wait)
     }
 
     fn get(&self, keyspace: Keyspace, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
-        let shared = &*self.shared;
-        let newest = || match keyspace {
-            Keyspace::Head => shared.core.newest.get(shared.number, key),
-            Keyspace::Past | Keyspace::Tx | Keyspace::Meta => None,
-        };
-        let value = shared.images[keyspace.slot()].get(key, newest);
-        value.map_err(|e| shared.read_error(keyspace, e))
+        self.shared.stored(keyspace, key)?.map_or(Ok(None), |stored| self.decode(keyspace, key, stored))
+    }
+
+    fn peek(&self, key: &[u8]) -> Result<Option<Peeked>, EngineError> {
+        let Some(stored) = self.shared.stored(Keyspace::Head, key)? else { return Ok(None) };
+        if let Some(pointer) = BlobPointer::decode(&stored)
+            && let Some(file) = self.shared.blob_file(pointer.file).filter(|file| !blobs::is_remnant(file))
+        {
+            return Ok(Some(Peeked::Blob(BlobRef { pointer, _file: file })));
+        }
+        Ok(self.decode(Keyspace::Head, key, stored)?.map(Peeked::Value))
     }
 
     fn ranges_are_quick(&self) -> bool {
@@ -655,6 +687,10 @@ impl Engine for LsmEngine {
         done.map_err(|e| shared.compaction_error(keyspace, e))
     }
 
+    fn collect_blobs(&self) -> Result<u64, EngineError> {
+        self.shared.collect_blobs().map_err(|e| self.shared.record_damage(e))
+    }
+
     fn delete_dead_files(
         &self,
         keyspace: Keyspace,
@@ -681,7 +717,14 @@ impl Engine for LsmEngine {
     }
 
     fn files(&self, keyspace: Keyspace) -> Vec<FileSpan> {
-        self.shared.images[keyspace.slot()].files()
+        let mut files = self.shared.images[keyspace.slot()].files();
+        if keyspace == Keyspace::Head {
+            for run in self.shared.blob_files().values().flat_map(|file| &file.prefixes) {
+                let key = Bytes::copy_from_slice(&run.prefix.to_be_bytes());
+                files.push(FileSpan { first: key.clone(), last: key, bytes: run.bytes.into() });
+            }
+        }
+        files
     }
 
     fn bytes_by_prefix(&self, keyspace: Keyspace) -> Result<prefix_sizes::PrefixSizes, EngineError> {
@@ -698,6 +741,7 @@ impl Engine for LsmEngine {
         for keyspace in Keyspace::ALL {
             check::verify_tree(&self.shared.path(keyspace), self.shared.tree(keyspace), &mut report)?;
         }
+        self.shared.verify_blobs(&mut report)?;
         Ok(report)
     }
 }

@@ -1,8 +1,8 @@
 //! An in-memory engine with fault injection, which simulates crashes, failures and a full drive.
 
 use super::{
-    DropFilter, DropRule, ENGINE_KEY, Engine, EngineError, EngineStats, Keyspace, Load, Range, VerifyReport,
-    View, WriteBatch, is_empty_range,
+    DropFilter, DropRule, ENGINE_KEY, Engine, EngineError, EngineStats, FilterUse, Keyspace, Load,
+    NeedsValue, Range, VALUE_PREFIX_BYTES, ValuePrefix, VerifyReport, View, WriteBatch, is_empty_range,
 };
 use bytes::Bytes;
 use skein_model::{Order, locked};
@@ -117,6 +117,15 @@ impl MemEngine {
     }
 }
 
+/// The least that an engine provides of a value. Truncating every value makes all tests and
+/// simulations detect code that relies on more.
+fn prefix(keyspace: Keyspace, value: &Bytes) -> Bytes {
+    match keyspace {
+        Keyspace::Head | Keyspace::Past => value.slice(..value.len().min(VALUE_PREFIX_BYTES)),
+        Keyspace::Tx | Keyspace::Meta => value.clone(),
+    }
+}
+
 impl Engine for MemEngine {
     fn write(&self, mut batch: WriteBatch, position: u64) -> Result<(), EngineError> {
         let mut state = self.lock();
@@ -186,13 +195,14 @@ impl Engine for MemEngine {
     fn compact(&self, keyspace: Keyspace) -> Result<(), EngineError> {
         let mut state = self.lock();
         let Some(rule) = state.rule.clone() else { return Ok(()) };
-        let drop: DropFilter = rule(keyspace, state.durable_position);
+        let drop: DropFilter = rule(keyspace, state.durable_position, FilterUse::Compaction);
         // As on disk, a compaction sees only flushed entries, and dropping them takes effect
         // immediately and durably.
         let doomed: Vec<(Bytes, Bytes)> = state.durable[keyspace.slot()]
             .iter()
             .filter(|(key, value)| {
-                (keyspace != Keyspace::Meta || key.first() != Some(&ENGINE_KEY)) && drop(key, value)
+                (keyspace != Keyspace::Meta || key.first() != Some(&ENGINE_KEY))
+                    && drop(key, ValuePrefix { bytes: &prefix(keyspace, value), len: value.len() })
             })
             .map(|(key, value)| (key.clone(), value.clone()))
             .collect();
@@ -268,21 +278,23 @@ impl View for MemView {
         Ok(self.image[keyspace.slot()].get(key).cloned())
     }
 
-    fn range_in<'a>(
+    fn range_partially<'a>(
         &'a self,
         order: Order,
         keyspace: Keyspace,
-        from: Bound<&[u8]>,
-        to: Bound<&[u8]>,
+        (from, to): (Bound<&[u8]>, Bound<&[u8]>),
+        needs_value: NeedsValue<'a>,
     ) -> Range<'a> {
         if is_empty_range(from, to) {
             return Box::new(std::iter::empty());
         }
-        let range = self.image[keyspace.slot()].range::<[u8], _>((from, to));
-        let range = range.map(|(key, value)| Ok((key.clone(), value.clone())));
+        let entries = self.image[keyspace.slot()].range::<[u8], _>((from, to)).map(move |(key, value)| {
+            let prefix = prefix(keyspace, value);
+            Ok((key.clone(), if needs_value(key, &prefix) { value.clone() } else { prefix }))
+        });
         match order {
-            Order::Ascending => Box::new(range),
-            Order::Descending => Box::new(range.rev()),
+            Order::Ascending => Box::new(entries),
+            Order::Descending => Box::new(entries.rev()),
         }
     }
 }

@@ -7,7 +7,7 @@ use super::garbage::{Additions, Superseded, lock};
 use super::origins::{IndexEntry, PRESENT};
 use super::retention::Raise;
 use super::{Rows, RowsError, compression, meta};
-use crate::engine::{Keyspace, View, Wait, WriteBatch};
+use crate::engine::{BlobRef, Keyspace, VALUE_PREFIX_BYTES, View, Wait, WriteBatch};
 use bytes::{Bytes, BytesMut};
 use hashbrown::HashTable;
 use hashbrown::hash_table::Entry;
@@ -116,7 +116,7 @@ impl Changes<'_> {
 /// A row's working state while a batch is being built. Keys and versions are encoded.
 struct Row {
     key: Bytes,
-    /// The size of the row's head before the batch, in bytes.
+    /// The size of the row's head before the batch, in bytes, unless it is in a blob file.
     bytes: usize,
     /// The expiry time of the row's value before the batch.
     end: Option<TxClock>,
@@ -124,6 +124,9 @@ struct Row {
     live_since: Option<TxClock>,
     head: Option<(TxClock, Bytes)>,
     head_changed: bool,
+    /// The timestamp and location of the stored head, if it is in a blob file. The bytes of that
+    /// version in `head` or `past` may be truncated; see [`Rows::head_metadata`].
+    blob: Option<(TxClock, BlobRef)>,
     /// Superseded versions to write, by timestamp. If two have the same timestamp, the last one
     /// wins.
     past: Vec<(TxClock, Bytes)>,
@@ -196,7 +199,12 @@ impl Rows {
         for extension in &changes.extensions {
             let key = codec::put_head_key(extension.table, &extension.key, &mut out);
             let row = self.row_of(key, &mut rows, &mut by_key)?;
-            rows[row].extend(extension, &mut batch, &mut past, &mut out)?;
+            if rows[row].extend(extension, &mut batch, &mut past, &mut out)?
+                && let Some((_, blob)) = rows[row].blob.take_if(|(time, _)| *time == extension.version)
+            {
+                // The header has changed, so the whole version is written again.
+                garbage.add(Superseded::blobs(extension.table, blob.prefix().len as u64));
+            }
             latest = latest.max(Some(extension.time));
         }
         for commit in &changes.commits {
@@ -221,11 +229,22 @@ impl Rows {
                 codec::past_prefix(table, row_key, &mut prefix);
                 for (time, version) in row.past {
                     let key = codec::put_past_key(&prefix, time, &mut out);
-                    garbage.add_entry(Keyspace::Past, &key, &version);
-                    batch.push(Keyspace::Past, key, version);
+                    if let Some((_, mut blob)) = row.blob.clone().filter(|(stored, _)| *stored == time) {
+                        blob.prefix_mut().copy_from_slice(&version[..VALUE_PREFIX_BYTES]);
+                        Superseded::of(Keyspace::Past, &key, blob.prefix()).inspect(|it| garbage.add(*it));
+                        batch.push_blob(key, blob);
+                    } else {
+                        garbage.add_entry(Keyspace::Past, &key, &version);
+                        batch.push(Keyspace::Past, key, version);
+                    }
                 }
             }
-            if let (true, Some((time, version))) = (row.head_changed, row.head) {
+            if let (true, Some((time, mut version))) = (row.head_changed, row.head) {
+                // Extending the TTL of an older version also rewrites an unchanged head.
+                if row.blob.is_some_and(|(stored, _)| stored == time) {
+                    let Some(whole) = self.engine().get(Keyspace::Head, &row.key)? else { continue };
+                    version = whole;
+                }
                 if !table.is_reserved() {
                     let is_emptied =
                         |time| self.table_state(table).is_some_and(|it| it.emptied_after(time).is_some());
@@ -408,18 +427,18 @@ impl Rows {
     }
 
     fn load(&self, key: Bytes) -> Result<Row, RowsError> {
-        let (head, live_since) = match self.engine().get(Keyspace::Head, &key)? {
-            None => (None, None),
-            Some(head) => {
+        let (head, live_since, blob) = match self.head_metadata(&key)? {
+            None => (None, None, None),
+            Some((head, blob)) => {
                 let (time, live) = codec::decode_stamp(&head)
                     .map_err(|e| RowsError::undecodable(Keyspace::Head, &key, e))?;
-                (Some((time, head)), live.then_some(time))
+                (Some((time, head)), live.then_some(time), blob.map(|blob| (time, blob)))
             }
         };
-        let bytes = head.as_ref().map_or(0, |(_, head)| head.len());
+        let bytes = head.as_ref().filter(|_| blob.is_none()).map_or(0, |(_, head)| head.len());
         let end = head.as_ref().map_or(Ok(None), |(_, head)| codec::decode_end(head));
         let end = end.map_err(|e| RowsError::undecodable(Keyspace::Head, &key, e))?;
-        Ok(Row { key, bytes, end, live_since, head, head_changed: false, past: Vec::new() })
+        Ok(Row { key, bytes, end, live_since, head, head_changed: false, blob, past: Vec::new() })
     }
 }
 
@@ -493,15 +512,15 @@ impl Row {
     }
 
     /// Extends a version's TTL. The version may already be superseded, either by a later entry in
-    /// the same batch or because the log is being replayed.
+    /// the same batch or because the log is being replayed. Returns whether the version changed.
     fn extend(
         &mut self,
         extension: &TtlExtension,
         batch: &mut WriteBatch,
         past: &mut PastLookup<'_>,
         out: &mut BytesMut,
-    ) -> Result<(), RowsError> {
-        let Some((head_time, head)) = &mut self.head else { return Ok(()) };
+    ) -> Result<bool, RowsError> {
+        let Some((head_time, head)) = &mut self.head else { return Ok(false) };
         let key = &self.key;
         let damaged = |e| RowsError::undecodable(Keyspace::Head, key, e);
         let version = match self.past.iter().rfind(|(time, _)| *time == extension.version) {
@@ -509,9 +528,9 @@ impl Row {
             Some((_, version)) => Some(version.clone()),
             None => past.of(extension.table, &extension.key)?.remove(&extension.version),
         };
-        let Some(version) = version else { return Ok(()) };
+        let Some(version) = version else { return Ok(false) };
         let Some(extended) = codec::extended(&version, extension.time, out).map_err(damaged)? else {
-            return Ok(());
+            return Ok(false);
         };
         // Delete the expiry index entries for both deadlines, because after a crash `Tx` may
         // contain any expiry time that the version has had. The head's expiry entry is rewritten
@@ -528,7 +547,7 @@ impl Row {
         } else {
             self.past.push((extension.version, extended));
         }
-        Ok(())
+        Ok(true)
     }
 
     /// Adds a version older than the head. This happens when the log is replayed onto a store that

@@ -117,6 +117,14 @@ pub(super) fn decode_stamp(encoded: &[u8]) -> Result<(TxClock, bool), DecodeErro
     Ok((stamp, header::is_live(*rest.first().ok_or(DecodeError::Short)?)?))
 }
 
+/// Whether the version has a TTL or an origin. If not, its first
+/// [`VALUE_PREFIX_BYTES`](crate::engine::VALUE_PREFIX_BYTES) bytes suffice to decode its timestamp,
+/// liveness, expiry time and origin.
+pub(super) fn has_ttl_or_origin(prefix: &[u8]) -> bool {
+    const _: () = assert!(STAMP_BYTES < crate::engine::VALUE_PREFIX_BYTES);
+    prefix.get(STAMP_BYTES).is_some_and(|flags| flags & (header::TTL | header::ORIGIN) != 0)
+}
+
 /// When the value of this head expires, if ever.
 pub(super) fn decode_end(head: &[u8]) -> Result<Option<TxClock>, DecodeError> {
     Ok(decode_info_if(header::TTL, head)?.and_then(|(time, info)| info.ends(time)))
@@ -141,6 +149,9 @@ pub(super) fn extended(
     time: TxClock,
     out: &mut BytesMut,
 ) -> Result<Option<Bytes>, DecodeError> {
+    if !has_ttl_or_origin(encoded) {
+        return Ok(None);
+    }
     let (header, bytes) = VersionHeader::decode_stored(split_stamp(encoded)?.1)?;
     let Some(ttl) = header.info.ttl.filter(|ttl| ttl.sliding && ttl.extended_at() < time) else {
         return Ok(None);

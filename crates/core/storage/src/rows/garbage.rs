@@ -8,7 +8,7 @@
 
 use super::codec::{decode_stamp, split_head_key};
 use super::retention::Horizons;
-use crate::engine::Keyspace;
+use crate::engine::{Keyspace, ValuePrefix};
 use hashbrown::HashMap;
 use skein_model::locked;
 use skein_model::{TableId, TxClock};
@@ -37,8 +37,8 @@ impl Superseded {
     /// The size of an entry that will be freed when the horizon advances. `None` for a row's newest
     /// version (unless it is a tombstone) and for undecodable entries, which compactions never
     /// drop.
-    pub(super) fn of(keyspace: Keyspace, key: &[u8], value: &[u8]) -> Option<Superseded> {
-        let bytes = (key.len() + value.len()) as u64;
+    pub(super) fn of(keyspace: Keyspace, key: &[u8], value: ValuePrefix<'_>) -> Option<Superseded> {
+        let (bytes, value) = ((key.len() + value.len) as u64, value.bytes);
         let (table, at) = match keyspace {
             Keyspace::Head => {
                 let (time, live) = decode_stamp(value).ok()?;
@@ -49,6 +49,11 @@ impl Superseded {
             Keyspace::Meta => return None,
         };
         Some(Superseded { keyspace, table, at, bytes })
+    }
+
+    /// Accounts for blobs that nothing refers to, which can be freed at once.
+    pub(super) fn blobs(table: TableId, bytes: u64) -> Superseded {
+        Superseded { keyspace: Keyspace::Head, table, at: TxClock::ZERO, bytes }
     }
 
     /// Accounts for a transaction record or an origin index entry.
@@ -76,7 +81,7 @@ pub(super) struct Additions(Vec<Superseded>);
 impl Additions {
     /// Accounts for a stored entry.
     pub(super) fn add_entry(&mut self, keyspace: Keyspace, key: &[u8], value: &[u8]) {
-        if let Some(new) = Superseded::of(keyspace, key, value) {
+        if let Some(new) = Superseded::of(keyspace, key, ValuePrefix::whole(value)) {
             self.add(new);
         }
     }
@@ -286,7 +291,7 @@ impl Recount {
     }
 
     /// Counts an entry that the compaction keeps.
-    pub(super) fn keep(&mut self, key: &[u8], value: &[u8]) {
+    pub(super) fn keep(&mut self, key: &[u8], value: ValuePrefix<'_>) {
         if let Some(kept) = self.keyspace.and_then(|keyspace| Superseded::of(keyspace, key, value)) {
             self.add(kept);
         }
@@ -370,7 +375,7 @@ mod tests {
                     &Default::default(),
                     &mut bytes::BytesMut::new(),
                 );
-                recount.keep(&key, &value);
+                recount.keep(&key, ValuePrefix::whole(&value));
             }
             counts.end(Keyspace::Past, recount, done);
             let entry = (8 + 3 + 2 + 8) + 9;

@@ -3,7 +3,7 @@
 
 use super::codec::{decode_stamp, decode_time, made_at, split_end_key, split_head_key, split_past_key};
 use super::garbage::{Recount, Superseded, lock};
-use crate::engine::{DropFilter, Keyspace};
+use crate::engine::{DropFilter, FilterUse, Keyspace};
 use skein_model::{TableId, TableState, TxClock};
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -158,7 +158,7 @@ impl Retention {
     }
 
     /// The filter for one compaction, given the engine's durable position.
-    pub(super) fn rule(&self, keyspace: Keyspace, durable_position: u64) -> DropFilter {
+    pub(super) fn rule(&self, keyspace: Keyspace, durable_position: u64, used_for: FilterUse) -> DropFilter {
         let (horizons, recount) = {
             let mut state = self.lock();
             while let Some((position, (table, to))) = state.pending.front().copied() {
@@ -174,13 +174,14 @@ impl Retention {
             }
             (state.durable.clone(), state.recount.clone())
         };
-        let recount = recount.filter(|recount| lock(recount).restart(keyspace));
+        let recount =
+            recount.filter(|recount| used_for == FilterUse::Compaction && lock(recount).restart(keyspace));
         Arc::new(move |key, value| {
-            let drops = horizons.has_passed(keyspace, key, value);
+            let drops = horizons.has_passed(keyspace, key, value.bytes);
             if let (false, Some(recount)) = (drops, &recount) {
-                match horizons.emptied(keyspace, key, value).filter(|_| keyspace == Keyspace::Head) {
+                match horizons.emptied(keyspace, key, value.bytes).filter(|_| keyspace == Keyspace::Head) {
                     Some((table, at)) => {
-                        let bytes = (key.len() + value.len()) as u64;
+                        let bytes = (key.len() + value.len) as u64;
                         lock(recount).add(Superseded { keyspace, table, at, bytes });
                     }
                     None => lock(recount).keep(key, value),

@@ -217,7 +217,8 @@ struct ScanChunk<'a> {
 }
 
 impl<'a> ScanChunk<'a> {
-    /// Iterates over the `Head` entries from `from` to the end of the scan range.
+    /// Iterates over the `Head` entries from `from` to the end of the scan range. Values that the
+    /// scan does not need may be truncated.
     fn heads(&self, from: &ScanPosition) -> Range<'a> {
         let table = self.spec.table;
         let (first, end) = self.spec.rest(from);
@@ -228,7 +229,17 @@ impl<'a> ScanChunk<'a> {
             (None, None) => None,
         };
         let end = end.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
-        self.view.range_in(self.spec.order, Keyspace::Head, Bound::Included(&first), end)
+        let (spec, returns_values) = (self.spec, self.out.is_some() && !self.spec.keys_only);
+        let needs_value = move |key: &[u8], prefix: &[u8]| {
+            (returns_values || spec.window.pick != Pick::Latest || codec::has_ttl_or_origin(prefix))
+                && spec.slice.contains(table, key.get(8..).unwrap_or_default())
+        };
+        self.view.range_partially(
+            spec.order,
+            Keyspace::Head,
+            (Bound::Included(&first), end),
+            Box::new(needs_value),
+        )
     }
 
     fn latest(&mut self, from: &ScanPosition) -> Result<Option<ScanPosition>, RowsError> {

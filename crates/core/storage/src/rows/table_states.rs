@@ -6,7 +6,7 @@
 
 use super::garbage::{Additions, Superseded, lock};
 use super::{Rows, RowsError, meta};
-use crate::engine::{Keyspace, WriteBatch};
+use crate::engine::{Keyspace, ValuePrefix, WriteBatch};
 use skein_model::{Marker, TableEvent, TableId, TableState, TxClock, Value, write_locked};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -110,11 +110,12 @@ impl Rows {
     }
 
     /// Deletes the files that hold only unreadable versions of emptied and purged tables. Unlike
-    /// [`Rows::reclaim`] it needs no space for copies. Blocks while it reads these files.
+    /// [`Rows::reclaim`] it frees space before it needs any. Blocks while it reads these files.
     pub fn delete_dead_files(&self) -> Result<(), RowsError> {
         let horizons = Arc::new(meta::load(&*self.engine().view()?)?.0.horizons);
         // These horizons must be durable before any file is deleted.
         self.checkpoint()?;
+        let mut examined = Vec::new();
         for table in horizons.states.keys() {
             let floor = horizons.floor(*table);
             if floor <= lock(&self.inner.examined_floors).get(table).copied().unwrap_or_default() {
@@ -122,12 +123,20 @@ impl Rows {
             }
             for keyspace in [Keyspace::Past, Keyspace::Head] {
                 let horizons = horizons.clone();
-                let dead =
-                    Arc::new(move |key: &[u8], value: &[u8]| horizons.is_below_floor(keyspace, key, value));
+                let dead = Arc::new(move |key: &[u8], value: ValuePrefix<'_>| {
+                    horizons.is_below_floor(keyspace, key, value.bytes)
+                });
                 self.engine().delete_dead_files(keyspace, &table.0.to_be_bytes(), dead)?;
             }
-            lock(&self.inner.examined_floors).insert(*table, floor);
+            examined.push((*table, floor));
         }
+        let files = self.engine().files(Keyspace::Head);
+        let has_blobs =
+            |table: TableId| files.iter().any(|it| it.first[..] == table.0.to_be_bytes() && it.bytes != 0);
+        if examined.iter().any(|(table, _)| has_blobs(*table)) {
+            self.collect_blobs()?;
+        }
+        lock(&self.inner.examined_floors).extend(examined);
         Ok(())
     }
 }

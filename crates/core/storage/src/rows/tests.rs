@@ -1,5 +1,6 @@
 //! Compares the row store with a simple reference model that keeps every version in ordered maps.
 
+mod blobs;
 mod crash;
 mod extract;
 mod history;

@@ -47,7 +47,7 @@ impl PeerState {
 
     /// The on-disk size of the rows in the given replicas. Performs blocking I/O.
     pub(crate) fn rows_bytes(replicas: &[(RaftGroupId, Cohort)]) -> u64 {
-        replicas.iter().flat_map(|(_, cohort)| cohort.rows().stats().disk_bytes).sum()
+        replicas.iter().map(|(_, cohort)| cohort.rows().stats().total_disk_bytes()).sum()
     }
 
     pub(crate) fn share_of(&self, drive: u64) -> DriveShare {

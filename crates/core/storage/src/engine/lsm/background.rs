@@ -5,8 +5,8 @@ use super::{LsmShared, checkpoint, lock};
 use crate::blocking::{Urgency, at_low_priority};
 use crate::disk::shown;
 use crate::engine::{EngineStats, Keyspace};
+use lsm_tree::AbstractTree;
 use lsm_tree::compaction::Leveled;
-use lsm_tree::{AbstractTree, Table};
 use skein_model::Backoff;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -129,19 +129,13 @@ fn compact_until_in_shape(shared: &LsmShared, keyspace: Keyspace) -> lsm_tree::R
         if shared.is_closing() || shared.rewritten[keyspace.slot()].load(Ordering::Acquire) != 0 {
             return Ok(());
         }
-        let is_wide = shared.merge_bytes_max() / 2 <= shared.merge_bytes(keyspace);
-        let threshold = if is_wide { tree.l0_run_count().clamp(1, l0_runs.into()) as u8 } else { l0_runs };
-        let strategy = Leveled::default().with_l0_threshold(threshold).with_table_target_size(table_bytes);
+        let strategy = Leveled::default().with_l0_threshold(l0_runs).with_table_target_size(table_bytes);
         let before = tree.current_version().id();
         let compact = || {
             let _under_way = shared.begin_compaction();
             tree.compact(Arc::new(strategy), shared.watermark())
         };
-        // Compact at normal priority if blocks are large, because large blocks cause writers to be
-        // throttled after only a few flushes.
-        let is_large = |table: &Table| shared.merge_bytes_max() / 16 <= block_bytes(table);
-        let is_urgent = is_wide || tree.current_version().iter_tables().any(is_large);
-        let done = if is_urgent { compact() } else { at_low_priority(Urgency::Whenever, compact)? };
+        let done = at_low_priority(Urgency::Whenever, compact)?;
         shared.images[keyspace.slot()].follow(tree, &[]);
         shared.see_tables(keyspace);
         done?;
@@ -164,27 +158,7 @@ impl LsmShared {
             (Keyspace::Head | Keyspace::Tx | Keyspace::Meta, runs) => runs,
         });
         self.l0_runs.store(runs.into_iter().max().unwrap_or(0) as u64, Ordering::Relaxed);
-        let is_too_wide = Keyspace::ALL.into_iter().any(|it| self.merge_bytes_max() <= self.merge_bytes(it));
-        self.is_too_wide.store(is_too_wide, Ordering::Relaxed);
     }
-
-    /// The memory needed to merge level 0. A compaction or range read holds one block per run, and
-    /// block size grows with value size.
-    fn merge_bytes(&self, keyspace: Keyspace) -> u64 {
-        let version = self.tree(keyspace).current_version();
-        let blocks = version.l0().iter().filter_map(|run| run.iter().map(block_bytes).max());
-        if version.l0().run_count() < 2 { 0 } else { blocks.sum() }
-    }
-
-    /// The value of [`LsmShared::merge_bytes`] at which writers are throttled.
-    fn merge_bytes_max(&self) -> u64 {
-        self.core.write_buffer_full().max(2 * TABLE_BYTES_MIN)
-    }
-}
-
-/// The average block size of a table.
-fn block_bytes(table: &Table) -> u64 {
-    table.metadata.file_size / table.metadata.data_block_count.max(1)
 }
 
 /// Updates the metrics.
@@ -193,6 +167,7 @@ pub(super) fn publish(stats: &EngineStats) {
         metrics::gauge!("skein_store_bytes", "keyspace" => keyspace.name())
             .set(stats.disk_bytes[keyspace.slot()] as f64);
     }
+    metrics::gauge!("skein_store_bytes", "keyspace" => "blobs").set(stats.blob_bytes as f64);
     metrics::gauge!("skein_store_memtable_bytes").set(stats.memtable_bytes as f64);
     metrics::gauge!("skein_cache_bytes").set(stats.cache_bytes as f64);
     metrics::gauge!("skein_cache_bytes_max").set(stats.cache_bytes_max as f64);

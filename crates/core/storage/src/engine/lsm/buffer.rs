@@ -128,6 +128,18 @@ impl Buffer {
         state.tail.last().or_else(|| state.chunks.last()?.last()).is_some_and(|last| seqno <= last.seqno)
     }
 
+    /// The total size of the selected values, in bytes. An indexed buffer counts only the newest
+    /// entry of each key.
+    pub(super) fn value_bytes(&self, selects: &dyn Fn(&[u8]) -> bool) -> usize {
+        let state = read_locked(&self.state);
+        let size = |it: &BufferEntry| it.value.as_ref().filter(|it| selects(it)).map_or(0, Bytes::len);
+        let all = state.chunks.iter().flat_map(|chunk| chunk.iter()).chain(&state.tail).map(size).sum();
+        match self.is_indexed && all != 0 {
+            true => state.newest.iter().map(|it| size(state.entry(it.at))).sum(),
+            false => all,
+        }
+    }
+
     /// Selects the most recent entries that fit in approximately `bytes` of memory. Returns their
     /// starting sequence number and the number of bytes left over.
     pub(super) fn latest(&self, bytes: u64) -> (SeqNo, u64) {

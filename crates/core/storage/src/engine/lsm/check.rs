@@ -14,8 +14,8 @@ use xxhash_rust::xxh3::Xxh3Default;
 
 const MARKER: &str = "STORE";
 /// The marker's file type. Its format version covers the store's directory layout and the format of
-/// the trees.
-const MARKER_KIND: Kind = Kind { name: "skein-store", format: 1, bytes_max: 0 };
+/// the trees. Format 2 added blob files.
+const MARKER_KIND: Kind = Kind { name: "skein-store", format: 2, bytes_max: 0 };
 
 /// Verifies the table manifests before the trees rely on them. Returns whether there is a complete
 /// store; a missing store is not an error.
@@ -49,6 +49,12 @@ pub(super) fn mark_complete(dir: &Path) -> Result<(), EngineError> {
     if path.try_exists().map_err(|e| io_error("look for", &path, e))? {
         return Ok(());
     }
+    write_marker(dir)
+}
+
+/// Durably writes the marker with the current format.
+pub(super) fn write_marker(dir: &Path) -> Result<(), EngineError> {
+    let path = dir.join(MARKER);
     skein_files::replace(&path, MARKER_KIND, b"").map_err(|e| file_error(&path, e))
 }
 
@@ -124,7 +130,7 @@ pub(super) fn verify_tree(path: &Path, tree: &Tree, report: &mut VerifyReport) -
     Ok(())
 }
 
-fn note_damage(error: EngineError, report: &mut VerifyReport) -> Result<(), EngineError> {
+pub(super) fn note_damage(error: EngineError, report: &mut VerifyReport) -> Result<(), EngineError> {
     match error {
         EngineError::Damaged { what, detail } => {
             report.damaged.push(Damage { what, detail });
@@ -155,6 +161,10 @@ fn checksum(path: &Path, buffer: &mut [u8]) -> io::Result<(u128, u64)> {
 pub(super) fn tree_error(path: &Path, error: lsm_tree::Error) -> EngineError {
     use lsm_tree::Error;
     let detail = match error {
+        // An error from a callback of ours; see `in_callback`.
+        Error::Io(e) if e.get_ref().is_some_and(|it| it.is::<EngineError>()) => {
+            return e.downcast().unwrap_or_else(|e| io_error("read", path, e));
+        }
         Error::Io(e) => match e.kind() {
             io::ErrorKind::NotFound => format!("a file is missing ({e})"),
             io::ErrorKind::UnexpectedEof => format!("a file is too short ({e})"),
@@ -168,6 +178,11 @@ pub(super) fn tree_error(path: &Path, error: lsm_tree::Error) -> EngineError {
         other => format!("a block cannot be parsed ({other})"),
     };
     EngineError::Damaged { what: shown(path), detail }
+}
+
+/// Wraps an error so that it can pass through `lsm-tree`. [`tree_error`] unwraps it.
+pub(super) fn in_callback(error: EngineError) -> lsm_tree::Error {
+    io::Error::other(error).into()
 }
 
 pub(super) fn damaged(path: &Path, detail: &str) -> EngineError {

@@ -1,10 +1,12 @@
 //! Checkpoints. All four memtables (buffers) are frozen together and then flushed, with `Meta`
 //! last.
 
+use super::blobs::{self, Separator};
 use super::buffer::Buffer;
 use super::merge::{Merge, of_buffers};
-use super::value_compression::encode;
-use super::{LsmShared, lock};
+use super::stored_value::for_table;
+use super::writeback::Writeback;
+use super::{LsmShared, check, lock, version_file};
 use crate::blocking::Pauses;
 use crate::disk::shown;
 use crate::engine::{EngineError, Keyspace};
@@ -82,8 +84,17 @@ impl LsmShared {
             return Ok(());
         }
         let flush_lock = tree.get_flush_lock();
-        if let Some((tables, _)) = tree.flush_to_tables(self.newest_of(keyspace, &frozen))? {
-            tree.register_tables(&tables, None, None, &[], self.watermark())?;
+        let mut separator = Separator::new(self);
+        let flushed = tree.flush_to_tables(self.newest_of(keyspace, &frozen, &mut separator))?;
+        if let Some((tables, _)) = flushed {
+            let blob_files = separator.publish().map_err(check::in_callback)?;
+            tree.register_tables(&tables, None, None, &[], self.watermark()).inspect_err(|_| {
+                // Free the space for the retry, unless the new manifest has reached the disk.
+                let listed = version_file::read_current(&self.path(keyspace));
+                if listed.is_ok_and(|list| tables.iter().all(|table| !list.ids.contains(&table.id()))) {
+                    blob_files.iter().for_each(|id| self.set_blob_file(*id, None));
+                }
+            })?;
         }
         drop(flush_lock);
         image.follow(tree, &frozen);
@@ -93,11 +104,13 @@ impl LsmShared {
 
     /// Returns the newest entry for each key in the given buffers, in ascending key order. `Head`
     /// entries are also inserted into the row cache, which needs them as soon as they leave the
-    /// buffers. If they do not all fit, the most recent entries are cached.
+    /// buffers. If they do not all fit, the most recent entries are cached. Separated values are
+    /// left to the page cache.
     fn newest_of(
         &self,
         keyspace: Keyspace,
         buffers: &[Arc<Buffer>],
+        separator: &mut Separator<'_>,
     ) -> impl Iterator<Item = lsm_tree::Result<InternalValue>> {
         buffers.iter().for_each(|buffer| buffer.sort());
         let (mut since, mut room) = (0, self.core.newest.bytes_max());
@@ -106,19 +119,32 @@ impl LsmShared {
                 (since, room) = buffer.latest(room);
             }
         }
-        let mut pauses = Pauses::default();
+        let (mut pauses, mut writeback) = (Pauses::default(), Writeback::new(self, keyspace));
+        let separable =
+            buffers.iter().map(|it| it.value_bytes(&|value| blobs::is_separable(keyspace, value)));
+        let separates = blobs::FILE_BYTES_MIN <= separable.sum();
         let all = of_buffers(buffers, Order::Ascending, Bound::Unbounded, Bound::Unbounded, 0..u64::MAX);
         Merge::new(Order::Ascending, all).map(move |entry| {
-            let entry = entry?;
+            let mut entry = entry?;
             pauses.step();
+            let mut is_cached = since <= entry.seqno;
+            if let Some(value) =
+                entry.value.as_mut().filter(|it| separates && blobs::is_separable(keyspace, it))
+            {
+                *value = separator.add(&entry.key, value).map_err(check::in_callback)?;
+                // The table's index retains some keys, which share their allocations with values.
+                entry.key = bytes::Bytes::copy_from_slice(&entry.key);
+                is_cached = false;
+            }
+            writeback.add(self, entry.key.len() + entry.value.as_ref().map_or(0, |value| value.len()))?;
             if keyspace == Keyspace::Head {
-                let kept = entry.value.as_ref().filter(|_| since <= entry.seqno);
+                let kept = entry.value.as_ref().filter(|_| is_cached);
                 self.core.newest.flushed(self.number, &entry.key, kept);
             }
             let key = Slice::from(entry.key);
             Ok(match entry.value {
                 Some(value) => {
-                    InternalValue::from_components(key, encode(value), entry.seqno, ValueType::Value)
+                    InternalValue::from_components(key, for_table(value), entry.seqno, ValueType::Value)
                 }
                 None => InternalValue::new_tombstone(key, entry.seqno),
             })

@@ -1,8 +1,7 @@
 //! Deletes table files that contain only dead entries. This frees space on a full drive, where a
 //! compaction would have no room for its output.
 
-use super::value_compression::decode;
-use super::{LsmShared, lock};
+use super::{LsmShared, lock, stored_value};
 use crate::engine::{DropFilter, Keyspace};
 use lsm_tree::{AbstractTree, Table};
 use skein_model::write_locked;
@@ -66,7 +65,7 @@ fn is_dead(file: &Table, dead: &DropFilter) -> lsm_tree::Result<bool> {
     }
     for entry in file.scan()? {
         let entry = entry?;
-        if !dead(&entry.key.user_key, &decode(entry.value)?) {
+        if !stored_value::matches(dead, &entry.key.user_key, entry.value.into())? {
             return Ok(false);
         }
     }

@@ -1,10 +1,12 @@
-//! The compaction filter, which garbage-collects entries according to the drop rule.
+//! The compaction filter, which garbage-collects entries according to the drop rule. It also
+//! paces the compaction, and moves the values of nearly empty blob files back into the tables.
 
-use super::LsmShared;
 use super::compaction_pause::CompactionPause;
-use super::value_compression::decode;
+use super::stored_value::{self, BlobPointer};
+use super::writeback::Writeback;
+use super::{LsmShared, blobs, check};
 use crate::blocking::Pauses;
-use crate::engine::{DropFilter, DropRule, ENGINE_KEY, Keyspace};
+use crate::engine::{DropFilter, DropRule, FilterUse, Keyspace};
 use lsm_tree::compaction::filter::Context;
 use lsm_tree::compaction::{CompactionFilter, Factory, ItemAccessor, Verdict};
 use skein_model::{read_locked, write_locked};
@@ -25,6 +27,17 @@ impl RuleSlot {
         *write_locked(&self.rule) = Some(rule);
     }
 
+    pub(super) fn is_set(&self) -> bool {
+        read_locked(&self.rule).is_some()
+    }
+
+    fn filter(&self, keyspace: Keyspace, durable: u64, used_for: FilterUse) -> DropFilter {
+        match read_locked(&self.rule).clone() {
+            Some(rule) => rule(keyspace, durable, used_for),
+            None => Arc::new(|_, _| false),
+        }
+    }
+
     /// Attaches the engine, which provides the durable position.
     pub(super) fn follow(&self, shared: &Arc<LsmShared>) {
         // Cannot fail: this is called only once, when the engine is opened.
@@ -37,6 +50,13 @@ impl RuleSlot {
 
     fn shared(&self) -> Option<Arc<LsmShared>> {
         self.shared.get().and_then(Weak::upgrade)
+    }
+}
+
+impl LsmShared {
+    /// A filter that matches the entries that a compaction would drop now.
+    pub(super) fn drop_filter(&self, keyspace: Keyspace) -> DropFilter {
+        self.rule.filter(keyspace, self.durable.load(Ordering::Acquire), FilterUse::Query)
     }
 }
 
@@ -64,10 +84,10 @@ impl Factory for FilterFactory {
     fn make_filter(&self, _: &Context) -> Box<dyn CompactionFilter> {
         let shared = self.slot.shared();
         let durable = shared.as_ref().map_or(0, |shared| shared.durable.load(Ordering::Acquire));
-        let rule = read_locked(&self.slot.rule).clone();
         Box::new(Filter {
             keyspace: self.keyspace,
-            drop: rule.map(|rule| rule(self.keyspace, durable)),
+            drop: self.slot.filter(self.keyspace, durable, FilterUse::Compaction),
+            writeback: shared.as_ref().map(|shared| Writeback::new(shared, self.keyspace)),
             slot: self.slot.0.clone(),
             shared,
             pauses: Pauses::default(),
@@ -80,7 +100,8 @@ impl Factory for FilterFactory {
 
 struct Filter {
     keyspace: Keyspace,
-    drop: Option<DropFilter>,
+    drop: DropFilter,
+    writeback: Option<Writeback>,
     slot: Arc<RuleSlot>,
     shared: Option<Arc<LsmShared>>,
     pauses: Pauses,
@@ -106,15 +127,23 @@ impl CompactionFilter for Filter {
                 "the engine is closing",
             )));
         }
-        let Some(drop) = &self.drop else { return Ok(Verdict::Keep) };
-        if item.key().first() == Some(&ENGINE_KEY) && self.keyspace == Keyspace::Meta {
-            return Ok(Verdict::Keep);
-        }
-        if drop(item.key(), &decode(item.value()?)?) {
+        let stored = item.value()?;
+        let (bytes, pointer) = (item.key().len() + stored.len(), BlobPointer::decode(&stored));
+        if stored_value::matches(&self.drop, item.key(), stored.into())? {
             self.dropped += 1;
             // `Destroy` would resurrect an older entry for the same key in a lower level. `Remove`
             // leaves a tombstone, which is dropped in the last level.
             return Ok(Verdict::Remove);
+        }
+        let (Some(shared), Some(writeback)) = (&self.shared, &mut self.writeback) else {
+            return Ok(Verdict::Keep);
+        };
+        writeback.add(shared, bytes)?;
+        if let Some(pointer) = pointer
+            && let Some(file) = shared.blob_file(pointer.file).filter(|file| blobs::is_remnant(file))
+            && let Some(value) = file.read(&pointer).map_err(check::in_callback)?
+        {
+            return Ok(Verdict::ReplaceValue(stored_value::for_table(stored_value::encode(value)).into()));
         }
         Ok(Verdict::Keep)
     }

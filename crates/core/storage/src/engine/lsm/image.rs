@@ -5,12 +5,11 @@
 //! new manifest. When the drive is busy writing back compaction output, that sync often takes a
 //! second, and would block all readers. Only our flushes and compactions modify a tree, and each
 //! updates the image afterwards. A reader that still holds the old image merely keeps its files
-//! alive.
+//! alive. All values are in their [stored form](super::stored_value).
 
 use super::buffer::{Buffer, BufferEntry};
 use super::lock;
 use super::merge::Source;
-use super::value_compression::decode;
 use crate::engine::FileSpan;
 use bytes::Bytes;
 use lsm_tree::table::filter::standard_bloom;
@@ -61,12 +60,13 @@ impl Tables {
     /// The newest value of a key.
     pub(super) fn get(&self, key: &[u8]) -> lsm_tree::Result<Option<Bytes>> {
         let found = (self.look_up)(key)?;
-        let value = found.filter(|entry| !entry.is_tombstone()).map(|entry| decode(entry.value));
-        Ok(value.transpose()?.map(crate::engine::detached))
+        Ok(found
+            .filter(|entry| !entry.is_tombstone())
+            .map(|entry| crate::engine::detached(entry.value.into())))
     }
 
-    /// Like [`Tables::range`], but includes deletions, and reads only tables that contain a
-    /// sequence number of `first` or higher.
+    /// Like [`Tables::range`], but includes deletions, and returns only entries with a sequence
+    /// number of `first` or higher. An earlier entry could be outdated, and its blob deleted.
     pub(super) fn recent(&self, first: SeqNo, from: Bound<&[u8]>, to: Bound<&[u8]>) -> Source<'static> {
         let of_run = |run: &Vec<Table>| -> Source<'static> {
             let is_wanted = |table: &&Table| {
@@ -78,7 +78,8 @@ impl Tables {
             let entries = tables
                 .into_iter()
                 .flat_map(move |table| table.range(bounds.clone()))
-                .map(|entry| entry.and_then(of_table));
+                .filter(move |entry| entry.as_ref().map_or(true, |it| first <= it.key.seqno))
+                .map(|entry| entry.map(of_table));
             // A table may contain several entries for a key, newest first.
             let mut last = None;
             Box::new(entries.filter(move |entry| {
@@ -206,9 +207,9 @@ impl Image {
     }
 }
 
-fn of_table(entry: InternalValue) -> lsm_tree::Result<BufferEntry> {
-    let value = if entry.is_tombstone() { None } else { Some(decode(entry.value)?) };
-    Ok(BufferEntry::of_table(Bytes::from(entry.key.user_key), value))
+fn of_table(entry: InternalValue) -> BufferEntry {
+    let value = if entry.is_tombstone() { None } else { Some(entry.value.into()) };
+    BufferEntry::of_table(Bytes::from(entry.key.user_key), value)
 }
 
 fn tables(tree: &Tree) -> Tables {
@@ -245,7 +246,7 @@ fn tables(tree: &Tree) -> Tables {
     };
     let walk = move |order: Order, from: Bound<&[u8]>, to: Bound<&[u8]>| -> Source<'static> {
         let found = Tree::create_internal_range::<&[u8], _>(whole.clone(), &(from, to), SeqNo::MAX, None);
-        let found = found.map(|entry| entry.and_then(of_table));
+        let found = found.map(|entry| entry.map(of_table));
         match order {
             Order::Ascending => Box::new(found),
             Order::Descending => Box::new(found.rev()),

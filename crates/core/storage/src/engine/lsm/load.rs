@@ -5,7 +5,9 @@
 //! exits when the load ends. Tables from an abandoned load are not in any manifest, and are cleaned
 //! up in the same way as after a failed flush.
 
-use super::value_compression::encode;
+use super::blobs::{self, Separator};
+use super::stored_value::{encode, for_table};
+use super::writeback::Writeback;
 use super::{LsmShared, check, lock};
 use crate::disk::shown;
 use crate::engine::{EngineError, Keyspace, Load};
@@ -106,40 +108,55 @@ fn run(shared: &Arc<LsmShared>, orders: &Receiver<Order>) -> Result<(), EngineEr
 
 /// Returns true if the load finished, or false if it was abandoned.
 fn load(shared: &LsmShared, orders: &Receiver<Order>) -> Result<bool, EngineError> {
-    // Keeps [`LsmShared::sweep`] from deleting the unfinished tables.
+    // These two locks protect the files that no manifest refers to yet.
+    let _no_collection = lock(&shared.collecting);
     let _under_way = shared.begin_compaction();
     let trees = Keyspace::ALL.map(|keyspace| AnyTree::Standard(shared.tree(keyspace).clone()));
     let mut open: Option<(Keyspace, AnyIngestion<'_>)> = None;
+    let mut separator = Separator::new(shared);
+    let mut writebacks = Keyspace::ALL.map(|keyspace| Writeback::new(shared, keyspace));
     while let Ok(order) = orders.recv() {
         let Order::Add(keyspace, entries) = order else {
-            finish(shared, open)?;
+            finish(shared, open, &mut separator)?;
             return Ok(true);
         };
         let error = |e| check::tree_error(&shared.path(keyspace), e);
         if open.as_ref().is_none_or(|(current, _)| *current != keyspace) {
-            finish(shared, open.take())?;
+            finish(shared, open.take(), &mut separator)?;
             open = Some((keyspace, trees[keyspace.slot()].ingestion().map_err(error)?));
         }
         if let Some((_, ingestion)) = &mut open {
             for (key, value) in entries {
+                let stored = match blobs::is_separable(keyspace, &value) {
+                    true => separator.add(&key, &value)?,
+                    false => for_table(encode(value)),
+                };
+                writebacks[keyspace.slot()]
+                    .add(shared, key.len() + stored.len())
+                    .map_err(|e| error(e.into()))?;
                 // Copy the key. The table index retains some keys, and each would otherwise pin the
                 // memory of the entire batch.
-                ingestion.write(Slice::from(&key[..]), encode(value)).map_err(error)?;
+                ingestion.write(Slice::from(&key[..]), stored).map_err(error)?;
             }
         }
     }
     Ok(false)
 }
 
-fn finish(shared: &LsmShared, open: Option<(Keyspace, AnyIngestion<'_>)>) -> Result<(), EngineError> {
+fn finish(
+    shared: &LsmShared,
+    open: Option<(Keyspace, AnyIngestion<'_>)>,
+    separator: &mut Separator<'_>,
+) -> Result<(), EngineError> {
     let Some((keyspace, ingestion)) = open else { return Ok(()) };
     let error = |e| check::tree_error(&shared.path(keyspace), e);
+    separator.publish()?;
     {
         // Blocks writes while the tables are added.
         let _writer = lock(&shared.writer);
         match ingestion {
             AnyIngestion::Standard(ingestion) => ingestion.finish().map_err(error)?,
-            AnyIngestion::Blob(_) => return Err(failed("the LSM tree uses key-value separation")),
+            AnyIngestion::Blob(_) => return Err(failed("the LSM tree has an unexpected type")),
         }
     }
     shared.images[keyspace.slot()].follow(shared.tree(keyspace), &[]);

@@ -11,7 +11,7 @@ use std::ops::Bound;
 /// Maps each eight-byte key prefix, as a big-endian integer, to a size in bytes.
 pub(super) type PrefixSizes = BTreeMap<u64, u64>;
 
-fn prefix(key: &[u8]) -> u64 {
+pub(super) fn prefix(key: &[u8]) -> u64 {
     key.first_chunk().map_or(0, |prefix| u64::from_be_bytes(*prefix))
 }
 
@@ -23,6 +23,11 @@ impl LsmShared {
         for entry in buffers.iter().flat_map(|it| it.range(Bound::Unbounded, Bound::Unbounded, SeqNo::MAX)) {
             let bytes = entry.key.len() + entry.value.map_or(0, |value| value.len());
             *sizes.entry(prefix(&entry.key)).or_default() += bytes as u64;
+        }
+        if keyspace == Keyspace::Head {
+            for run in self.blob_files().values().flat_map(|file| &file.prefixes) {
+                *sizes.entry(run.prefix).or_default() += u64::from(run.bytes);
+            }
         }
         // Files are immutable, so their sizes are cached until they are deleted.
         let known = &mut lock(&self.prefix_sizes)[keyspace.slot()];

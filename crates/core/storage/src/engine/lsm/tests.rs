@@ -1,3 +1,4 @@
+mod blobs;
 mod damage;
 mod model;
 
@@ -63,7 +64,7 @@ fn a_view_does_not_change_whatever_happens_after_it() {
         engine.write(batch(round), round).unwrap();
         engine.checkpoint().unwrap();
     }
-    engine.set_drop_rule(Arc::new(|_, _| Arc::new(|_, _| true)));
+    engine.set_drop_rule(Arc::new(|_, _, _| Arc::new(|_, _| true)));
     for keyspace in Keyspace::ALL {
         engine.compact(keyspace).unwrap();
     }
@@ -199,7 +200,7 @@ fn a_dropped_key_does_not_uncover_its_older_values() {
         engine.write(batch, position).unwrap();
         engine.checkpoint().unwrap();
     };
-    engine.set_drop_rule(Arc::new(|_, _| Arc::new(|_, value| value == b"dead")));
+    engine.set_drop_rule(Arc::new(|_, _, _| Arc::new(|_, value| value.bytes == b"dead")));
     put(b"old", 1);
     engine.compact(Keyspace::Head).unwrap();
     // While a view exists, the older value is retained beneath the newer value.
@@ -221,7 +222,7 @@ fn the_drop_rule_learns_what_is_durable() {
     let engine = open(dir.path());
     let asked = Arc::new(Mutex::new(Vec::new()));
     let heard = asked.clone();
-    engine.set_drop_rule(Arc::new(move |_, durable| {
+    engine.set_drop_rule(Arc::new(move |_, durable, _| {
         lock(&heard).push(durable);
         Arc::new(|_, _| false)
     }));

@@ -139,13 +139,17 @@ fn parse_trailer(trailer: &[u8], trailer_at: u64) -> Result<(u64, u128), &'stati
 
 /// All files in a tree's table directory, whether or not they are in the manifest.
 pub(super) fn table_files(tree: &Path) -> Result<Vec<PathBuf>, EngineError> {
-    let folder = tree.join("tables");
-    let entries = match std::fs::read_dir(&folder) {
+    files_in(&tree.join("tables"))
+}
+
+/// All files in a directory, which need not exist.
+pub(super) fn files_in(folder: &Path) -> Result<Vec<PathBuf>, EngineError> {
+    let entries = match std::fs::read_dir(folder) {
         Ok(entries) => entries,
         Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
-        Err(e) => return Err(io_error("list", &folder, e)),
+        Err(e) => return Err(io_error("list", folder, e)),
     };
-    entries.map(|entry| entry.map(|entry| entry.path()).map_err(|e| io_error("list", &folder, e))).collect()
+    entries.map(|entry| entry.map(|entry| entry.path()).map_err(|e| io_error("list", folder, e))).collect()
 }
 
 /// Reads little-endian fields from the front of a slice. Reading past the end returns `None`.

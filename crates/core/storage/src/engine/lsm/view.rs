@@ -4,11 +4,13 @@
 //! A view holds its own references to the tables, so compactions need not preserve the entries that
 //! it reads. Replaced tables are deleted immediately unless a view still holds them.
 
+use super::blobs::BlobFiles;
 use super::buffer::Buffer;
 use super::image::Tables;
 use super::merge::{Merge, of_buffers};
+use super::stored_value::BlobPointer;
 use super::{LsmShared, lock};
-use crate::engine::{EngineError, Keyspace, Range, View, is_empty_range};
+use crate::engine::{EngineError, Keyspace, NeedsValue, Range, View, is_empty_range};
 use bytes::Bytes;
 use lsm_tree::SeqNo;
 use skein_model::Order;
@@ -23,6 +25,7 @@ pub(super) struct LsmView {
     first: SeqNo,
     /// The non-empty buffers (newest first) and the tables, indexed by [`Keyspace::slot`].
     parts: [(Vec<Arc<Buffer>>, Arc<Tables>); 4],
+    blobs: Arc<BlobFiles>,
 }
 
 impl LsmView {
@@ -33,13 +36,14 @@ impl LsmView {
         let mut views = lock(&shared.views);
         let mut parts = Keyspace::ALL.map(|keyspace| shared.images[keyspace.slot()].all());
         let seqno = shared.visible.load(Ordering::Acquire);
+        let blobs = shared.blob_files();
         *views += 1;
         drop(views);
         // Drop the buffers that have no relevant entries. Do this only after reading the sequence
         // number, because a batch that the view must include may have only just been added to a
         // buffer.
         parts.iter_mut().for_each(|(buffers, _)| buffers.retain(|buffer| buffer.reaches(first)));
-        LsmView { shared: shared.clone(), seqno, first, parts }
+        LsmView { shared: shared.clone(), seqno, first, parts, blobs }
     }
 }
 
@@ -52,18 +56,19 @@ impl Drop for LsmView {
 impl View for LsmView {
     fn get(&self, keyspace: Keyspace, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
         let (buffers, tables) = &self.parts[keyspace.slot()];
-        if let Some(value) = buffers.iter().find_map(|buffer| buffer.get(key, self.seqno)) {
-            return Ok(value);
-        }
-        tables.get(key).map_err(|e| self.shared.read_error(keyspace, e))
+        let stored = match buffers.iter().find_map(|buffer| buffer.get(key, self.seqno)) {
+            Some(stored) => stored,
+            None => tables.get(key).map_err(|e| self.shared.read_error(keyspace, e))?,
+        };
+        stored.map_or(Ok(None), |stored| self.shared.resolve(&self.blobs, keyspace, key, stored))
     }
 
-    fn range_in<'a>(
+    fn range_partially<'a>(
         &'a self,
         order: Order,
         keyspace: Keyspace,
-        from: Bound<&[u8]>,
-        to: Bound<&[u8]>,
+        (from, to): (Bound<&[u8]>, Bound<&[u8]>),
+        needs_value: NeedsValue<'a>,
     ) -> Range<'a> {
         if is_empty_range(from, to) {
             return Box::new(std::iter::empty());
@@ -81,7 +86,14 @@ impl View for LsmView {
             )),
         };
         Box::new(all.filter_map(move |entry| match entry {
-            Ok(entry) => entry.value.map(|value| Ok((entry.key, value))),
+            Ok(entry) => {
+                let (key, stored) = (entry.key, entry.value?);
+                let value = match BlobPointer::decode(&stored).filter(|it| !needs_value(&key, &it.prefix)) {
+                    Some(pointer) => Ok(Bytes::copy_from_slice(&pointer.prefix)),
+                    None => self.shared.resolve(&self.blobs, keyspace, &key, stored).transpose()?,
+                };
+                Some(value.map(|value| (key, value)))
+            }
             Err(e) => Some(Err(self.shared.read_error(keyspace, e))),
         }))
     }

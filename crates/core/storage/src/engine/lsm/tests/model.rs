@@ -16,6 +16,7 @@ enum Step {
     /// A checkpoint that fails at this keyspace, after flushing the preceding keyspaces.
     FailedCheckpoint(Keyspace),
     Compact(Keyspace),
+    CollectBlobs,
     /// Takes a view of both engines. The views are compared after every later step.
     View,
     /// Simulates a crash, which loses all writes since the last checkpoint.
@@ -32,6 +33,7 @@ fn step() -> impl Strategy<Value = Step> {
         2 => Just(Step::Checkpoint),
         1 => keyspace().prop_map(Step::FailedCheckpoint),
         1 => keyspace().prop_map(Step::Compact),
+        2 => Just(Step::CollectBlobs),
         2 => Just(Step::View),
         1 => Just(Step::Crash),
         1 => Just(Step::Restart),
@@ -92,6 +94,7 @@ proptest! {
                             let key = key(draw(&mut seed));
                             match draw(&mut seed) % 8 {
                                 0 => batch.delete(keyspace, key),
+                                1 => batch.push(keyspace, key, Bytes::from(format!("{position} {n}").repeat(2000))),
                                 _ => batch.push(keyspace, key, Bytes::from(format!("{position} {n}"))),
                             }
                         }
@@ -117,6 +120,11 @@ proptest! {
                     half_flushed = failed;
                 }
                 Step::Compact(keyspace) => disk.compact(keyspace).unwrap(),
+                Step::CollectBlobs => {
+                    half_flushed = false;
+                    disk.collect_blobs().unwrap();
+                    prop_assert_eq!(disk.checkpoint().unwrap(), memory.checkpoint().unwrap());
+                }
                 Step::View => views.push((disk.view().unwrap(), memory.view().unwrap())),
                 Step::Crash | Step::Restart => {
                     if matches!(step, Step::Restart) {

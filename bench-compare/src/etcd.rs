@@ -32,6 +32,12 @@ impl EtcdTarget {
         Workload::Cond,
         Workload::Range,
         Workload::Scan,
+        Workload::YcsbA,
+        Workload::YcsbB,
+        Workload::YcsbC,
+        Workload::YcsbD,
+        Workload::YcsbE,
+        Workload::YcsbF,
     ];
 
     /// Targets the etcd nodes at `urls`, with at most `connections` connections per node and

@@ -48,7 +48,18 @@ pub struct GarageTarget {
 
 impl GarageTarget {
     /// The supported workloads. Garage has neither conditional writes nor transactions.
-    pub const ASKED: &[Workload] = &[Workload::Put, Workload::Get, Workload::Mixed, Workload::Range];
+    pub const ASKED: &[Workload] = &[
+        Workload::Put,
+        Workload::Get,
+        Workload::Mixed,
+        Workload::Range,
+        Workload::YcsbA,
+        Workload::YcsbB,
+        Workload::YcsbC,
+        Workload::YcsbD,
+        Workload::YcsbE,
+        Workload::YcsbF,
+    ];
 
     /// Targets the servers at `urls` (`http://HOST:PORT`). Clients are assigned round-robin, each
     /// with its own connection.

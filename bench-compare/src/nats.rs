@@ -26,8 +26,18 @@ pub struct NatsTarget {
 impl NatsTarget {
     /// The supported workloads. The client offers no multi-key transactions, and keys are
     /// unordered.
-    pub const ASKED: &[Workload] =
-        &[Workload::Put, Workload::Get, Workload::Mixed, Workload::Hot, Workload::Cond];
+    pub const ASKED: &[Workload] = &[
+        Workload::Put,
+        Workload::Get,
+        Workload::Mixed,
+        Workload::Hot,
+        Workload::Cond,
+        Workload::YcsbA,
+        Workload::YcsbB,
+        Workload::YcsbC,
+        Workload::YcsbD,
+        Workload::YcsbF,
+    ];
 
     /// Creates the bucket with a replica on each server in `urls`. Uses at most `connections`
     /// connections per thread.

@@ -294,7 +294,7 @@ impl Summary {
         row(&mut out, ["---", "---:"].into_iter().chain(systems().map(|_| "---:")));
         for line in &self.lines {
             let at = line.load_percent.map_or(String::new(), |percent| format!(" at {percent} %"));
-            let cell = |system| line.sides.get(system).map_or("-".to_owned(), Side::cell);
+            let cell = |system| line.sides.get(system).map_or("unsupported".to_owned(), Side::cell);
             let head = [format!("{}{at}", line.workload), line.clients.to_string()];
             row(&mut out, head.into_iter().chain(systems().map(cell)));
         }
@@ -420,8 +420,8 @@ mod tests {
         let table = summary.markdown();
         for line in [
             "| put | 64 | 40 | - | 4.00 (4.00) | - |\n",
-            "| put | 64 | 40 (1.00 / 2.50) | 10 (1.00 / 2.50) | - |\n",
-            "| put at 50 % | 64 | 20 (1.00 / 2.50) | 5 (1.00 / 2.50) | - |\n",
+            "| put | 64 | 40 (1.00 / 2.50) | 10 (1.00 / 2.50) | unsupported |\n",
+            "| put at 50 % | 64 | 20 (1.00 / 2.50) | 5 (1.00 / 2.50) | unsupported |\n",
             "| fsync | 64 | 3000 (1.00 / 2.50) |\n",
             "- failed: 2 of etcd's `put`, 64 clients\n",
             "- cores: 2\n- commit: abc\n",

@@ -20,8 +20,19 @@ pub struct ValkeyTarget {
 
 impl ValkeyTarget {
     /// The supported workloads. Scans are excluded, because Valkey's keys are unordered.
-    pub const ASKED: &[Workload] =
-        &[Workload::Put, Workload::Get, Workload::Mixed, Workload::Batch2, Workload::Hot, Workload::Cond];
+    pub const ASKED: &[Workload] = &[
+        Workload::Put,
+        Workload::Get,
+        Workload::Mixed,
+        Workload::Batch2,
+        Workload::Hot,
+        Workload::Cond,
+        Workload::YcsbA,
+        Workload::YcsbB,
+        Workload::YcsbC,
+        Workload::YcsbD,
+        Workload::YcsbF,
+    ];
 
     /// Targets the server at the first of `urls` (`redis://HOST:PORT`), with at most `connections`
     /// connections per thread.

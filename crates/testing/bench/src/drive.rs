@@ -4,7 +4,7 @@
 use crate::error::BenchError;
 use crate::schedule::Arrivals;
 use crate::tally::{Failure, Outcome, Tally};
-use crate::workload::{Op, Ops, Values, Workload};
+use crate::workload::{Inserts, Op, Ops, Values, Workload};
 use skein_model::locked;
 use std::future::Future;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -126,15 +126,17 @@ impl ThreadShared {
 pub async fn drive<T: Target>(plan: &Plan, target: &T) -> Result<Tally, BenchError> {
     let threads = plan.threads.clamp(1, plan.clients.max(1));
     let taken = Arc::new(AtomicU64::new(0));
+    let inserts: Arc<Mutex<Inserts>> = Arc::default();
     let (go, gone) = watch::channel(None);
     let (ready_tx, mut ready) = mpsc::unbounded_channel();
     let mut reports = Vec::new();
     for thread in 0..threads {
         let (plan, target, taken) = (plan.clone(), target.clone(), taken.clone());
-        let (gone, ready_tx) = (gone.clone(), ready_tx.clone());
+        let (inserts, gone, ready_tx) = (inserts.clone(), gone.clone(), ready_tx.clone());
         let (report_tx, report) = oneshot::channel();
         spawn("skein-bench-load", move |runtime| {
-            let tally = runtime.block_on(run_thread(plan, target, taken, (thread, threads), ready_tx, gone));
+            let tally =
+                runtime.block_on(run_thread(plan, target, taken, inserts, (thread, threads), ready_tx, gone));
             // Sending fails only if the whole run was abandoned, so the error can be ignored.
             let _ = report_tx.send(tally);
         })?;
@@ -182,6 +184,7 @@ async fn run_thread<T: Target>(
     plan: Plan,
     target: T,
     taken: Arc<AtomicU64>,
+    inserts: Arc<Mutex<Inserts>>,
     (thread, threads): (u64, u64),
     ready: mpsc::UnboundedSender<()>,
     mut gone: watch::Receiver<Option<Moments>>,
@@ -210,7 +213,8 @@ async fn run_thread<T: Target>(
     }
     for (number, client) in clients {
         let worker = Worker {
-            ops: Ops::new(shared.plan.workload, shared.plan.keys, shared.plan.seed, number),
+            ops: Ops::new(shared.plan.workload, shared.plan.keys, shared.plan.seed, number)
+                .sharing(inserts.clone()),
             values: Values::new(shared.plan.value_bytes, shared.plan.seed, number),
             client,
             shared: shared.clone(),
@@ -255,8 +259,15 @@ impl<C: Client> Worker<C> {
     /// Performs the next operation. Returns its outcome and the time at which it ended.
     async fn step(&mut self) -> (Instant, Outcome) {
         let op = self.ops.next_op();
-        let response =
-            tokio::time::timeout(self.shared.plan.timeout, self.client.perform(op, &mut self.values));
+        let write_back = self.ops.take_write_back();
+        let (client, values) = (&mut self.client, &mut self.values);
+        let response = tokio::time::timeout(self.shared.plan.timeout, async move {
+            let outcome = client.perform(op, values).await;
+            match write_back {
+                Some(write) if outcome.is_ok() => client.perform(write, values).await,
+                _ => outcome,
+            }
+        });
         let outcome = response.await.unwrap_or(Err(Failure::Named("timed out")));
         (Instant::now(), outcome)
     }

@@ -1,6 +1,13 @@
 //! Workloads as data: the share of reads, the kind of writes, and the distribution of keys.
 
 use crate::rng::Rng;
+use keys::{SCRAMBLED_RANKS, Zipfian};
+use skein_model::{locked, splitmix};
+use std::sync::{Arc, Mutex};
+
+mod keys;
+
+pub(crate) use keys::Inserts;
 
 /// A named mix of operations, or a baseline that measures the machine itself.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, clap::ValueEnum)]
@@ -21,6 +28,18 @@ pub enum Workload {
     Range,
     /// Read the whole table as JSON Lines
     Scan,
+    /// YCSB A: 50 % reads and 50 % updates, with Zipfian keys
+    YcsbA,
+    /// YCSB B: 95 % reads and 5 % updates, with Zipfian keys
+    YcsbB,
+    /// YCSB C: only reads, with Zipfian keys
+    YcsbC,
+    /// YCSB D: 95 % reads that favour the latest rows, and 5 % inserts
+    YcsbD,
+    /// YCSB E: 95 % scans of 1 to 100 rows from a Zipfian key, and 5 % inserts
+    YcsbE,
+    /// YCSB F: 50 % reads and 50 % read-modify-writes, with Zipfian keys
+    YcsbF,
     /// Baseline: append a value to a preallocated file and `fdatasync` it, one at a time
     Fsync,
     /// Baseline: send about 200 bytes to a TCP echo server and back
@@ -36,6 +55,10 @@ pub enum Spread {
     Uniform,
     /// Only the first key.
     One,
+    /// Scrambled Zipfian: a few keys are popular, and they are scattered over the key space.
+    Zipfian,
+    /// Zipfian by age: the most recently inserted key is the most popular.
+    Latest,
 }
 
 /// The kind of a write.
@@ -47,6 +70,10 @@ pub enum Write {
     Pair,
     /// The client's own row, on condition that it is unchanged since the client's last write.
     Conditional,
+    /// The next row after the prefilled rows. Each run starts again at the same row.
+    Insert,
+    /// A read and then a write of one row, timed together. As in YCSB, the pair is not atomic.
+    ReadModify,
 }
 
 /// Number of rows in one operation of [`Workload::Range`].
@@ -57,7 +84,7 @@ const RANGE_ROWS: u64 = 100;
 pub struct Shape {
     /// Percentage of reads. The other operations are writes.
     pub reads_percent: u8,
-    /// Number of consecutive rows per read.
+    /// Number of consecutive rows per read. With Zipfian keys, the maximum of a random number.
     pub rows_per_read: u64,
     /// The kind of the writes.
     pub write: Write,
@@ -77,6 +104,12 @@ impl Workload {
             Self::Cond => "cond",
             Self::Range => "range",
             Self::Scan => "scan",
+            Self::YcsbA => "ycsb-a",
+            Self::YcsbB => "ycsb-b",
+            Self::YcsbC => "ycsb-c",
+            Self::YcsbD => "ycsb-d",
+            Self::YcsbE => "ycsb-e",
+            Self::YcsbF => "ycsb-f",
             Self::Fsync => "fsync",
             Self::Loopback => "loopback",
             Self::Hello => "hello",
@@ -92,9 +125,15 @@ impl Workload {
             Self::Batch2 => (0, Write::Pair, Spread::Uniform),
             Self::Hot => (0, Write::Put, Spread::One),
             Self::Cond => (0, Write::Conditional, Spread::One),
+            Self::YcsbA => (50, Write::Put, Spread::Zipfian),
+            Self::YcsbB => (95, Write::Put, Spread::Zipfian),
+            Self::YcsbC => (100, Write::Put, Spread::Zipfian),
+            Self::YcsbD => (95, Write::Insert, Spread::Latest),
+            Self::YcsbE => (95, Write::Insert, Spread::Zipfian),
+            Self::YcsbF => (50, Write::ReadModify, Spread::Zipfian),
             Self::Scan | Self::Fsync | Self::Loopback => return None,
         };
-        let rows_per_read = if self == Self::Range { RANGE_ROWS } else { 1 };
+        let rows_per_read = if matches!(self, Self::Range | Self::YcsbE) { RANGE_ROWS } else { 1 };
         Some(Shape { reads_percent, rows_per_read, write, spread })
     }
 
@@ -144,31 +183,63 @@ pub enum Op {
 }
 
 /// The sequence of operations of one client. It depends only on workload, number of keys, seed and
-/// client.
+/// client, except that inserted keys also depend on the progress of the other clients.
 #[derive(Clone, Debug)]
 pub struct Ops {
     shape: Option<Shape>,
     keys: u64,
     rng: Rng,
+    zipfian: Zipfian,
+    inserts: Arc<Mutex<Inserts>>,
+    pending_insert: Option<u64>,
+    write_back: Option<Op>,
 }
 
 impl Ops {
     /// Creates the operations of client number `client` over rows `0..keys`. A two-row workload
     /// needs at least 2 rows.
     pub fn new(workload: Workload, keys: u64, seed: u64, client: u64) -> Self {
-        Ops { shape: workload.shape(), keys: keys.max(1), rng: Rng::new(seed, client) }
+        let (shape, keys) = (workload.shape(), keys.max(1));
+        let is_latest = shape.is_some_and(|shape| shape.spread == Spread::Latest);
+        Ops {
+            shape,
+            keys,
+            rng: Rng::new(seed, client),
+            zipfian: Zipfian::new(if is_latest { keys } else { SCRAMBLED_RANKS }),
+            inserts: Arc::default(),
+            pending_insert: None,
+            write_back: None,
+        }
+    }
+
+    /// Shares the sequence of inserted keys with the other clients of a run.
+    pub(crate) fn sharing(self, inserts: Arc<Mutex<Inserts>>) -> Self {
+        Ops { inserts, ..self }
+    }
+
+    /// Returns the write that must follow, if the last operation began a read-modify-write.
+    pub(crate) fn take_write_back(&mut self) -> Option<Op> {
+        self.write_back.take()
     }
 
     fn key(&mut self, spread: Spread) -> u64 {
         match spread {
             Spread::Uniform => self.rng.below(self.keys),
             Spread::One => 0,
+            Spread::Zipfian => splitmix::mix(self.zipfian.sample(&mut self.rng)) % self.keys,
+            Spread::Latest => {
+                let newest = self.keys - 1 + locked(&self.inserts).completed();
+                newest - self.zipfian.sample(&mut self.rng)
+            }
         }
     }
 
-    /// Returns the next operation. The sequence is infinite.
+    /// Returns the next operation, once the previous one has ended. The sequence is infinite.
     pub fn next_op(&mut self) -> Op {
         let Some(shape) = self.shape else { return Op::Scan };
+        if let Some(number) = self.pending_insert.take() {
+            locked(&self.inserts).complete(number);
+        }
         let reads = match shape.reads_percent {
             0 => false,
             100 => true,
@@ -177,6 +248,11 @@ impl Ops {
         if reads && shape.rows_per_read == 1 {
             return Op::Get { key: self.key(shape.spread) };
         }
+        if reads && shape.spread == Spread::Zipfian {
+            let first = self.key(shape.spread);
+            let count = 1 + self.rng.below(shape.rows_per_read);
+            return Op::Range { first, count: count.min(self.keys - first) };
+        }
         if reads {
             let count = shape.rows_per_read.min(self.keys);
             return Op::Range { first: self.rng.below(self.keys - count + 1), count };
@@ -184,6 +260,16 @@ impl Ops {
         match shape.write {
             Write::Put => Op::Put { key: self.key(shape.spread) },
             Write::Conditional => Op::Conditional,
+            Write::Insert => {
+                let number = locked(&self.inserts).begin();
+                self.pending_insert = Some(number);
+                Op::Put { key: self.keys + number }
+            }
+            Write::ReadModify => {
+                let key = self.key(shape.spread);
+                self.write_back = Some(Op::Put { key });
+                Op::Get { key }
+            }
             Write::Pair => {
                 let first = self.key(shape.spread);
                 // A step of 1 to `keys - 1` always leads to a different row.
@@ -262,6 +348,51 @@ mod tests {
         let reads =
             first_ops(Workload::Mixed, 9, 1, 0).iter().filter(|op| matches!(op, Op::Get { .. })).count();
         assert!((200..300).contains(&reads), "{reads} of 500");
+    }
+
+    #[test]
+    fn ycsb_workloads_have_the_standard_mixes() {
+        // Percentages of reads, updates, inserts, scans and read-modify-writes.
+        for (workload, expected) in [
+            (Workload::YcsbA, [50, 50, 0, 0, 0]),
+            (Workload::YcsbB, [95, 5, 0, 0, 0]),
+            (Workload::YcsbC, [100, 0, 0, 0, 0]),
+            (Workload::YcsbD, [95, 0, 5, 0, 0]),
+            (Workload::YcsbE, [0, 0, 5, 95, 0]),
+            (Workload::YcsbF, [50, 0, 0, 0, 50]),
+        ] {
+            let mut ops = Ops::new(workload, 1000, 1, 0);
+            let mut counts = [0u64; 5];
+            for _ in 0..200_000 {
+                let kind = match (ops.next_op(), ops.take_write_back()) {
+                    (Op::Get { key }, None) if key < 1000 + counts[2] => 0,
+                    (Op::Put { key }, None) if key < 1000 => 1,
+                    (Op::Put { key }, None) if key == 1000 + counts[2] => 2,
+                    (Op::Range { first, count: count @ 1..=100 }, None) if first + count <= 1000 => 3,
+                    (Op::Get { key }, Some(Op::Put { key: written })) if key == written => 4,
+                    other => panic!("{workload:?}: {other:?}"),
+                };
+                counts[kind] += 1;
+            }
+            assert_eq!(counts.map(|count| (count + 1000) / 2000), expected, "{workload:?}");
+        }
+    }
+
+    #[test]
+    fn the_most_popular_zipfian_key_is_scrambled_and_gets_about_four_percent() {
+        let mut ops = Ops::new(Workload::YcsbC, 100_000, 1, 0);
+        let popular = Op::Get { key: splitmix::mix(0) % 100_000 };
+        let count = (0..10_000).filter(|_| ops.next_op() == popular).count();
+        assert!((300..460).contains(&count), "{count}");
+    }
+
+    #[test]
+    fn the_latest_distribution_follows_the_inserts_of_other_clients() {
+        let mut writer = Ops::new(Workload::YcsbD, 1000, 1, 0);
+        let mut reader = Ops::new(Workload::YcsbD, 1000, 1, 1).sharing(writer.inserts.clone());
+        let inserted = (0..2000).filter(|_| matches!(writer.next_op(), Op::Put { .. })).count() as u64;
+        let recent = (0..1000).filter(|_| reader.key(Spread::Latest) >= 990 + inserted).count();
+        assert!((300..480).contains(&recent), "{recent}");
     }
 
     #[test]

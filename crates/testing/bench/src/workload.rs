@@ -280,16 +280,20 @@ impl Ops {
     }
 }
 
-/// Size of the random text from which values are cut. It is large enough that a compressor finds no
-/// redundancy between neighbouring values within a block of a store.
-const POOL_BYTES: usize = 64 << 10;
-const LETTERS: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
+/// Maps each random byte to one of 64 characters that need no escape in JSON: `/` to `N`, and `_`
+/// to `~`.
+fn characters(random: u64) -> [u8; 8] {
+    const EACH_BYTE: u64 = 0x0101_0101_0101_0101;
+    let gap = (random & (0x20 * EACH_BYTE)) >> 1;
+    ((random & (0x3F * EACH_BYTE)) + gap + 0x2F * EACH_BYTE).to_le_bytes()
+}
 
-/// Random values of a fixed size: JSON strings, including the quotes, cut from a pool of random
-/// letters.
+/// Random values of a fixed size: JSON strings, including the quotes.
+///
+/// Every character is drawn independently, so LZ4 and Snappy find no repetition within or across
+/// values. JSON cannot hold arbitrary bytes, so an entropy coder such as zstd can still save 25 %.
 #[derive(Clone, Debug)]
 pub struct Values {
-    pool: Vec<u8>,
     value: Vec<u8>,
     rng: Rng,
 }
@@ -301,9 +305,7 @@ impl Values {
     /// Creates values of `bytes` bytes (at least [`Values::BYTES_MIN`]) for client number `client`.
     pub fn new(bytes: usize, seed: u64, client: u64) -> Self {
         let bytes = bytes.max(Self::BYTES_MIN);
-        let mut rng = Rng::new(!seed, client);
-        let pool = (0..POOL_BYTES + bytes).map(|_| LETTERS[(rng.next_u64() >> 58) as usize]).collect();
-        Values { pool, value: vec![b'"'; bytes], rng }
+        Values { value: vec![b'"'; bytes], rng: Rng::new(!seed, client) }
     }
 
     /// Size of each value in bytes.
@@ -313,9 +315,13 @@ impl Values {
 
     /// Returns the next value.
     pub fn next_value(&mut self) -> &[u8] {
-        let inner = self.value.len() - 2;
-        let from = self.rng.below(POOL_BYTES as u64) as usize;
-        self.value[1..=inner].copy_from_slice(&self.pool[from..from + inner]);
+        let end = self.value.len() - 1;
+        let (words, rest) = self.value[1..end].as_chunks_mut::<8>();
+        for word in words {
+            *word = characters(self.rng.next_u64());
+        }
+        let last = characters(self.rng.next_u64());
+        rest.copy_from_slice(&last[..rest.len()]);
         &self.value
     }
 }
@@ -438,6 +444,14 @@ mod tests {
                 assert_eq!(text.len(), bytes - 2);
             }
         }
+    }
+
+    #[test]
+    fn no_substring_repeats_across_values() {
+        let mut values = Values::new(1000, 1, 2);
+        let block: Vec<u8> = (0..100).flat_map(|_| values.next_value().to_vec()).collect();
+        let mut seen = std::collections::HashSet::new();
+        assert!(block.windows(8).all(|window| seen.insert(window)));
     }
 
     #[test]

@@ -202,7 +202,8 @@ async fn run_thread<T: Target>(
         Err(_) => return Err(BenchError::LostThread),
     };
 
-    let shared = Arc::new(ThreadShared { plan, tally: Mutex::new(Tally::new()), taken });
+    let shared =
+        Arc::new(ThreadShared { plan, tally: Mutex::new(Tally::starting_at(moments.measure)), taken });
     let mut tasks = Vec::new();
     let queue = shared.plan.rate.map(|rate| {
         let arrivals = Arrivals::new(rate, thread, threads);

@@ -26,6 +26,33 @@ pub struct Latency {
     pub max: f64,
 }
 
+/// The successful operations that completed within one second of a run.
+#[derive(Clone, Copy, Debug, Serialize)]
+pub struct Second {
+    /// Number of operations.
+    pub ops: u64,
+    /// Median latency in microseconds. `None` if no operation completed.
+    pub p50_us: Option<u64>,
+    /// 99th percentile in microseconds. `None` if no operation completed.
+    pub p99_us: Option<u64>,
+}
+
+fn series(length: Length, tally: &Tally) -> Vec<Second> {
+    let whole_seconds = match length {
+        Length::For(time) => time.as_secs() as usize,
+        Length::Ops(_) => tally.by_second.len().saturating_sub(1),
+    };
+    let summarise = |second: usize| {
+        let latency = tally.by_second.get(second).filter(|latency| !latency.is_empty());
+        Second {
+            ops: latency.map_or(0, |latency| latency.len()),
+            p50_us: latency.map(|latency| latency.value_at_quantile(0.5)),
+            p99_us: latency.map(|latency| latency.value_at_quantile(0.99)),
+        }
+    };
+    (0..whole_seconds).map(summarise).collect()
+}
+
 /// The parameters and results of a run.
 #[derive(Clone, Debug, Serialize)]
 pub struct Report {
@@ -66,6 +93,8 @@ pub struct Report {
     /// Bytes of response bodies read per second. Scans only.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub bytes_per_second: Option<f64>,
+    /// The time series: one entry for each whole second after the warm-up.
+    pub series: Vec<Second>,
 }
 
 impl Report {
@@ -102,6 +131,7 @@ impl Report {
             }),
             rows_per_second: scan.then(|| per_second(tally.rows)),
             bytes_per_second: scan.then(|| per_second(tally.bytes)),
+            series: series(plan.length, tally),
         }
     }
 
@@ -294,6 +324,21 @@ mod tests {
         }
         // 1000 operations in 1 + 2 + … + 1000 µs.
         assert!((report.ops_per_second - 1000.0 / 0.5005).abs() < 0.01, "{}", report.ops_per_second);
+    }
+
+    #[test]
+    fn the_series_merges_threads_shows_stalls_and_omits_the_partial_second() {
+        let origin = Instant::now();
+        let mut total = Tally::new();
+        for (millis, micros) in [(100, 50), (900, 200), (2500, 70), (3001, 10)] {
+            let start = origin + Duration::from_millis(millis);
+            let mut thread = Tally::starting_at(origin);
+            thread.record(start, start, start + Duration::from_micros(micros), Ok(Done::default()));
+            total.merge(&thread);
+        }
+        let seconds = series(Length::For(Duration::from_secs(3)), &total);
+        let seconds: Vec<_> = seconds.iter().map(|it| (it.ops, it.p50_us, it.p99_us)).collect();
+        assert_eq!(seconds, [(2, Some(50), Some(200)), (0, None, None), (1, Some(70), Some(70))]);
     }
 
     #[test]

@@ -60,6 +60,10 @@ pub struct Tally {
     pub bytes: u64,
     /// Open loop only: arrivals that were due but never sent, because all clients were busy.
     pub unsent: u64,
+    /// Latencies in microseconds with two significant digits, by the second of completion.
+    pub(crate) by_second: Vec<Histogram<u32>>,
+    /// The start of second 0. By default, the time at which the first success was due.
+    origin: Option<Instant>,
     first_start: Option<Instant>,
     last_end: Option<Instant>,
 }
@@ -80,9 +84,23 @@ impl Tally {
             rows: 0,
             bytes: 0,
             unsent: 0,
+            by_second: Vec::new(),
+            origin: None,
             first_start: None,
             last_end: None,
         }
+    }
+
+    /// Creates an empty tally whose time series starts at `origin`.
+    pub(crate) fn starting_at(origin: Instant) -> Self {
+        Tally { origin: Some(origin), ..Self::new() }
+    }
+
+    fn second_mut(&mut self, second: usize) -> &mut Histogram<u32> {
+        while self.by_second.len() <= second {
+            self.by_second.push(Histogram::new(2).expect("two digits are a valid precision"));
+        }
+        &mut self.by_second[second]
     }
 
     /// Records an operation that was due at `due`, was sent at `start` (not before `due`) and ended
@@ -94,6 +112,9 @@ impl Tally {
                 self.last_end = Some(self.last_end.map_or(end, |last| last.max(end)));
                 let nanos = end.saturating_duration_since(due).as_nanos();
                 self.latency.saturating_record(u64::try_from(nanos).unwrap_or(u64::MAX).max(1));
+                let second = end.saturating_duration_since(*self.origin.get_or_insert(due)).as_secs();
+                let micros = nanos.min(u128::from(LATENCY_NANOS_MAX)) as u64 / 1000;
+                self.second_mut(second as usize).record(micros).expect("the histogram grows as needed");
                 self.rows += done.rows;
                 self.bytes += done.bytes;
             }
@@ -107,6 +128,9 @@ impl Tally {
         self.latency.add(&other.latency).expect("both histograms have the same bounds");
         for (failure, count) in &other.failures {
             *self.failures.entry(*failure).or_default() += count;
+        }
+        for (second, latency) in other.by_second.iter().enumerate() {
+            self.second_mut(second).add(latency).expect("the histogram grows as needed");
         }
         self.rows += other.rows;
         self.bytes += other.bytes;

@@ -2,6 +2,7 @@
 
 use crate::drive::Length;
 use crate::error::BenchError;
+use crate::http::Protocol;
 use crate::workload::{Values, Workload};
 use std::path::PathBuf;
 use std::time::Duration;
@@ -22,10 +23,14 @@ pub struct BenchArgs {
     #[arg(long)]
     pub direct: bool,
 
-    /// With --direct: number of connections per server that the clients of a thread share. By
-    /// default, each client has its own. Scans always use separate connections
-    #[arg(long, requires = "direct", value_parser = clap::value_parser!(u64).range(1..=256))]
-    pub connections: Option<u64>,
+    /// With --direct: the protocol
+    #[arg(long, value_enum, default_value_t = Protocol::Http1, requires = "direct")]
+    pub protocol: Protocol,
+
+    /// With a multiplexed --protocol: number of connections per server that the clients of a thread
+    /// share
+    #[arg(long, default_value_t = 4, requires = "protocol", value_parser = clap::value_parser!(u64).range(1..=256))]
+    pub connections: u64,
 
     /// Table to write and read: an ID, or a name from the schema. Its rows are overwritten
     #[arg(long, default_value = "0xBE7C")]
@@ -190,9 +195,11 @@ mod tests {
 
     #[test]
     fn connections_are_shared_only_where_the_servers_are_asked_directly() {
-        assert_eq!(parse(&["--direct", "--connections", "2"]).unwrap().connections, Some(2));
-        assert!(parse(&["--connections", "2"]).is_err());
-        assert_eq!(parse(&["--direct"]).unwrap().connections, None);
+        let args = parse(&["--direct", "--protocol", "http2", "--connections", "2"]).unwrap();
+        assert_eq!((args.protocol, args.connections), (Protocol::Http2, 2));
+        assert!(parse(&["--protocol", "shared"]).is_err());
+        assert!(parse(&["--direct", "--connections", "2"]).is_err());
+        assert_eq!(parse(&["--direct"]).unwrap().protocol, Protocol::Http1);
     }
 
     #[test]

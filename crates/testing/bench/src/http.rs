@@ -1,7 +1,7 @@
 //! A benchmark target for one or more Skein servers. Either each client has its own HTTP/1.1
 //! connection and sends one request at a time, or the clients share a few connections.
 //!
-//! This code uses sockets directly. A general-purpose HTTP client needs several more microseconds
+//! HTTP/1.1 uses sockets directly. A general-purpose HTTP client needs several more microseconds
 //! per request, which takes CPU time away from the server under test on the same machine.
 //! [`crate::cell`] uses the general-purpose client.
 
@@ -13,12 +13,26 @@ use crate::response::{Head, ResponseReader};
 use crate::shared::Shared;
 use crate::tally::{Done, Failure, Outcome};
 use crate::workload::{Op, Values};
+use http2::Http2Connection;
 use skein_client::{Address, Connector, SharedConnection, Socket, Token};
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
+mod http2;
+
+/// The protocol between the clients and a server.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+pub enum Protocol {
+    /// HTTP/1.1, with one connection per client
+    Http1,
+    /// HTTP/2 with prior knowledge and without TLS, multiplexed
+    Http2,
+    /// Skein's multiplexed protocol, `skein-shared`. Full scans use HTTP/1.1
+    Shared,
+}
 
 /// Size of the read buffer in bytes. A scan arrives in pieces of up to this size.
 const BUFFER_BYTES: usize = 64 << 10;
@@ -34,8 +48,10 @@ const RECONNECT_PAUSE: Duration = Duration::from_millis(10);
 pub struct HttpTarget {
     connector: Connector,
     endpoints: Arc<[Endpoint]>,
-    /// The shared connections, if clients share them.
+    /// The connections for [`Protocol::Shared`].
     shared: Option<Shared<SharedConnection>>,
+    /// The connections for [`Protocol::Http2`].
+    http2: Option<Shared<Http2Connection>>,
     fill: Fill,
 }
 
@@ -63,7 +79,13 @@ impl HttpTarget {
         let is_tls = urls.iter().any(|url| url.starts_with("https://"));
         let connector = Connector::from_env(is_tls)
             .map_err(|source| BenchError::Connect { address: urls.join(","), source })?;
-        Ok(HttpTarget { connector, endpoints: endpoints.into(), shared: None, fill: Fill::of(table) })
+        Ok(HttpTarget {
+            connector,
+            endpoints: endpoints.into(),
+            shared: None,
+            http2: None,
+            fill: Fill::of(table),
+        })
     }
 
     /// A single server at `address`. `host` is the value of the `Host` header, and `table` an ID or
@@ -71,13 +93,24 @@ impl HttpTarget {
     pub fn at(address: SocketAddr, host: &str, table: &str) -> Self {
         let endpoints =
             [Endpoint { address: address.to_string(), requests: Requests::new(host, table) }].into();
-        HttpTarget { connector: Connector::default(), endpoints, shared: None, fill: Fill::of(table) }
+        HttpTarget {
+            connector: Connector::default(),
+            endpoints,
+            shared: None,
+            http2: None,
+            fill: Fill::of(table),
+        }
     }
 
-    /// Makes the clients on each thread share `connections` connections per server.
-    pub fn sharing(self, connections: u64) -> Self {
+    /// Selects the protocol. If it is multiplexed, the clients on each thread share `connections`
+    /// connections per server.
+    pub fn with_protocol(self, protocol: Protocol, connections: u64) -> Self {
         let addresses: Vec<String> = self.endpoints.iter().map(|endpoint| endpoint.address.clone()).collect();
-        HttpTarget { shared: Some(Shared::new(&addresses, connections)), ..self }
+        HttpTarget {
+            shared: (protocol == Protocol::Shared).then(|| Shared::new(&addresses, connections)),
+            http2: (protocol == Protocol::Http2).then(|| Shared::new(&addresses, connections)),
+            ..self
+        }
     }
 
     /// Sets the number of cohorts in the cell. The default is 1.
@@ -141,6 +174,10 @@ impl Target for HttpTarget {
             });
         };
         let failed = |source| BenchError::Connect { address: address.to_string(), source };
+        let http2 = match &self.http2 {
+            Some(connections) => Some(connections.get(number, Http2Connection::open).await?),
+            None => None,
+        };
         let (shared, connection) = match &self.shared {
             Some(shared) => {
                 let open = async |address: String| {
@@ -148,6 +185,7 @@ impl Target for HttpTarget {
                 };
                 (Some(shared.get(number, open).await?), None)
             }
+            None if http2.is_some() => (None, None),
             None => (None, Some(self.connector.connect(address).await.map_err(failed)?)),
         };
         Ok(HttpClient {
@@ -155,6 +193,7 @@ impl Target for HttpTarget {
             endpoint,
             number,
             shared,
+            http2,
             connection,
             out: Vec::new(),
             body: Vec::new(),
@@ -183,6 +222,8 @@ pub struct HttpClient {
     /// The shared connection, if any. After a failure, the client drops it and uses a dedicated
     /// connection instead.
     shared: Option<SharedConnection>,
+    /// The HTTP/2 connection, if any. It is not reopened, so its loss fails all later requests.
+    http2: Option<Http2Connection>,
     /// The dedicated connection. It is moved out of this field during a request, so that cancelling
     /// the request also closes the connection.
     connection: Option<Box<dyn Socket>>,
@@ -248,8 +289,8 @@ impl Client for HttpClient {
             Op::Scan => {
                 self.target.endpoints[self.endpoint].requests.scan(&mut self.out);
                 let mut done = Done::default();
-                // A scan has no known length, so it cannot use a shared connection.
-                self.exchange_alone(|piece| count_rows(&mut done, piece)).await?;
+                // A scan has no known length, so it cannot use `skein-shared`.
+                self.exchange_http(|piece| count_rows(&mut done, piece)).await?;
                 Ok(done)
             }
         }
@@ -272,7 +313,7 @@ impl HttpClient {
     /// Sends `out` and reads the response, passing its body to `sink`. Any status other than 2xx is
     /// a failure.
     async fn exchange(&mut self, mut sink: impl FnMut(&[u8])) -> Result<Head, Failure> {
-        let Some(shared) = &self.shared else { return self.exchange_alone(sink).await };
+        let Some(shared) = &self.shared else { return self.exchange_http(sink).await };
         let Ok(answer) = shared.ask(|out| out.extend_from_slice(&self.out)).await else {
             self.shared = None;
             return Err(Failure::Named("connection lost"));
@@ -283,9 +324,16 @@ impl HttpClient {
         }
     }
 
-    /// Like [`HttpClient::exchange`], but always uses the client's dedicated connection. Reconnects
-    /// if the previous request left that connection unusable.
-    async fn exchange_alone(&mut self, mut sink: impl FnMut(&[u8])) -> Result<Head, Failure> {
+    /// Like [`HttpClient::exchange`], but never uses `skein-shared`. Reconnects if the previous
+    /// request left the dedicated connection unusable.
+    async fn exchange_http(&mut self, mut sink: impl FnMut(&[u8])) -> Result<Head, Failure> {
+        if let Some(connection) = &mut self.http2 {
+            if let Ok(head) = connection.exchange(&self.out, sink).await {
+                return success(head);
+            }
+            tokio::time::sleep(RECONNECT_PAUSE).await;
+            return Err(Failure::Named("stream or connection lost"));
+        }
         let mut stream = match self.connection.take() {
             Some(stream) => stream,
             None => {

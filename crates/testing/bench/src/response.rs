@@ -194,7 +194,7 @@ fn parse_head(input: &[u8]) -> Result<Option<(usize, Head, Body)>, ResponseError
     Ok(Some((bytes, Head { status, value_tx_clock, reusable }, body)))
 }
 
-fn decimal(text: &[u8]) -> Option<u64> {
+pub(crate) fn decimal(text: &[u8]) -> Option<u64> {
     let text = text.trim_ascii();
     if text.is_empty() {
         return None;

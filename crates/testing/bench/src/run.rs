@@ -4,7 +4,7 @@ use crate::args::{BenchArgs, LoadArgs};
 use crate::cell::CellTarget;
 use crate::drive::{Plan, Target, drive, prefill};
 use crate::error::BenchError;
-use crate::http::HttpTarget;
+use crate::http::{HttpTarget, Protocol};
 use crate::limits::echo::EchoServer;
 use crate::limits::fsync;
 use crate::limits::hello::HelloServer;
@@ -27,6 +27,9 @@ pub fn run(args: BenchArgs) -> LocalBoxFuture<'static, Result<(), BenchError>> {
 
 async fn run_all(args: BenchArgs) -> Result<(), BenchError> {
     args.load.check()?;
+    if args.protocol == Protocol::Http2 && args.urls.iter().any(|url| url.starts_with("https://")) {
+        return Err(BenchError::Options("--protocol http2 does not support TLS; use http://".to_owned()));
+    }
     // Resolve the URLs even if only hardware baselines are measured, so that an invalid URL is
     // reported.
     let mut servers = HttpTarget::resolve(&args.urls, &args.table).await?;
@@ -45,10 +48,7 @@ async fn run_all(args: BenchArgs) -> Result<(), BenchError> {
             servers = servers.of_cohorts(cohorts);
         }
     }
-    let servers = match args.connections {
-        Some(connections) => servers.sharing(connections),
-        None => servers,
-    };
+    let servers = servers.with_protocol(args.protocol, args.connections);
     run_load(&args.load, &servers, "skein", &args.dir).await?;
     Ok(())
 }

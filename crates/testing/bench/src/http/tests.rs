@@ -196,6 +196,7 @@ async fn clients_are_dealt_out_and_leave_a_server_that_is_gone() {
         connector: Connector::default(),
         endpoints: [first.endpoints[0].clone(), second.endpoints[0].clone()].into(),
         shared: None,
+        http2: None,
         fill: first.fill,
     };
     let (mut even, mut odd) = (target.connect(2).await.unwrap(), target.connect(1).await.unwrap());

@@ -59,10 +59,10 @@ struct AskArgs {
     #[arg(long = "url", required = true, value_delimiter = ',')]
     urls: Vec<String>,
 
-    /// For etcd, NATS and Valkey: connections per server, shared by the clients of a thread.
-    /// These systems multiplex requests, so sharing is cheaper for both client and server.
-    #[arg(long, default_value_t = 8, value_parser = clap::value_parser!(u64).range(1..=256))]
-    connections: u64,
+    /// For etcd, NATS, Valkey and PostgreSQL: connections per server, on which the clients of a
+    /// thread multiplex or pipeline their requests. By default, each client has its own connection.
+    #[arg(long, value_parser = clap::value_parser!(u64).range(1..=256))]
+    connections: Option<u64>,
 
     #[command(flatten)]
     load: LoadArgs,
@@ -119,6 +119,7 @@ fn on_runtime(work: impl Future<Output = Result<(), BenchError>>) -> Result<(), 
 
 async fn ask(args: AskArgs) -> Result<(), BenchError> {
     let AskArgs { system, urls, connections, load } = args;
+    let connections = connections.unwrap_or(u64::MAX);
     match system {
         System::Etcd => {
             run("etcd", etcd::EtcdTarget::ASKED, load, etcd::EtcdTarget::new(&urls, connections)).await
@@ -136,7 +137,7 @@ async fn ask(args: AskArgs) -> Result<(), BenchError> {
                 "postgres",
                 postgres::PostgresTarget::ASKED,
                 load,
-                postgres::PostgresTarget::open(&urls).await?,
+                postgres::PostgresTarget::open(&urls, connections).await?,
             )
             .await
         }

@@ -3,7 +3,7 @@
 
 use futures_util::TryStreamExt;
 use skein_bench::request::Key;
-use skein_bench::shared::unreachable;
+use skein_bench::shared::{Shared, unreachable};
 use skein_bench::tally::Done;
 use skein_bench::{BenchError, Client, Failure, Op, Outcome, Target, Values, Workload};
 use std::pin::pin;
@@ -25,6 +25,7 @@ const FILL_BYTES_MAX: u64 = 4 << 20;
 #[derive(Clone)]
 pub struct PostgresTarget {
     url: Arc<str>,
+    server: Shared<Arc<tokio_postgres::Client>>,
 }
 
 impl PostgresTarget {
@@ -32,13 +33,14 @@ impl PostgresTarget {
     pub const ASKED: &[Workload] = crate::etcd::EtcdTarget::ASKED;
 
     /// Creates the table on the server at the first of `urls`
-    /// (`postgres://USER@HOST:PORT/DATABASE`). Each client has its own connection, because a
-    /// connection runs one statement at a time.
-    pub async fn open(urls: &[String]) -> Result<Self, BenchError> {
+    /// (`postgres://USER@HOST:PORT/DATABASE`). Each thread opens at most `connections`
+    /// connections, and pipelines statements on them. A connection commits one statement at a time,
+    /// so sharing it limits group commit.
+    pub async fn open(urls: &[String], connections: u64) -> Result<Self, BenchError> {
         let url = urls.first().map_or("", String::as_str);
         let made = async { connect(url).await?.batch_execute(TABLE).await };
         made.await.map_err(|error| unreachable(url, error))?;
-        Ok(PostgresTarget { url: url.into() })
+        Ok(PostgresTarget { url: url.into(), server: Shared::new(&[url.to_owned()], connections) })
     }
 }
 
@@ -53,7 +55,9 @@ impl Target for PostgresTarget {
     type Client = PostgresClient;
 
     async fn connect(&self, number: u64) -> Result<PostgresClient, BenchError> {
-        PostgresClient::connect(&self.url, number).await.map_err(|error| unreachable(&self.url, error))
+        let open = |url: String| async move { connect(&url).await.map(Arc::new) };
+        let client = self.server.get(number, open).await?;
+        PostgresClient::prepare(client, number).await.map_err(|error| unreachable(&self.url, error))
     }
 
     fn fill_rows_max(&self, value_bytes: usize) -> u64 {
@@ -61,9 +65,9 @@ impl Target for PostgresTarget {
     }
 }
 
-/// A benchmark client with a dedicated connection.
+/// A benchmark client with its prepared statements.
 pub struct PostgresClient {
-    client: tokio_postgres::Client,
+    client: Arc<tokio_postgres::Client>,
     number: u64,
     /// The version of this client's own row, if the row is known to exist.
     own_version: Option<i64>,
@@ -76,8 +80,7 @@ pub struct PostgresClient {
 }
 
 impl PostgresClient {
-    async fn connect(url: &str, number: u64) -> Result<Self, Error> {
-        let client = connect(url).await?;
+    async fn prepare(client: Arc<tokio_postgres::Client>, number: u64) -> Result<Self, Error> {
         let put = format!("INSERT INTO skein_bench VALUES ($1, $2) {UPDATE} RETURNING version");
         // Write in key order, so that transactions on the same rows cannot deadlock.
         let put_all = format!(

@@ -93,7 +93,7 @@ impl Https {
             config.session_storage = Arc::new(NoServerSessionStorage {});
             config.send_tls13_tickets = 0;
         }
-        config.alpn_protocols = vec![b"http/1.1".to_vec()];
+        config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
         let clients = Clients { pem: client_ca.map(Arc::from), replaced: Arc::default() };
         let acceptor = TlsAcceptor::from(Arc::new(config));
         Ok(Https(Arc::new(RwLock::new(Shown { acceptor, own, validity, clients }))))
@@ -232,6 +232,26 @@ mod tests {
                 client.read_u8().await.unwrap();
                 assert_eq!(client.get_ref().1.handshake_kind(), Some(expected));
             }
+        }
+    }
+
+    #[tokio::test]
+    async fn alpn_prefers_http2() {
+        let ca = make_ca().unwrap();
+        let https = make(&ca, "db1.example");
+        for (offered, chosen) in [("http/1.1 h2", "h2"), ("http/1.1", "http/1.1")] {
+            let provider = Arc::new(rustls::crypto::ring::default_provider());
+            let mut config = rustls::ClientConfig::builder_with_provider(provider)
+                .with_safe_default_protocol_versions()
+                .unwrap()
+                .with_root_certificates(roots(&ca.certificate).unwrap())
+                .with_no_client_auth();
+            config.alpn_protocols = offered.split(' ').map(|name| name.as_bytes().to_vec()).collect();
+            let connector = tokio_rustls::TlsConnector::from(Arc::new(config));
+            let (near, far) = tokio::io::duplex(1 << 16);
+            let connecting = connector.connect("db1.example".try_into().unwrap(), near);
+            let (client, _server) = tokio::join!(connecting, https.accept(far));
+            assert_eq!(client.unwrap().get_ref().1.alpn_protocol(), Some(chosen.as_bytes()));
         }
     }
 

@@ -1,5 +1,5 @@
-//! Connection handling: the accept loop, limits and timeouts, and the two wire protocols (HTTP/1.1
-//! and multiplexed frames), with or without TLS.
+//! Connection handling: the accept loop, limits and timeouts, and the wire protocols (HTTP/1.1,
+//! HTTP/2 and multiplexed frames), with or without TLS.
 //!
 //! Requests are passed to a [`Handler`], so this module is independent of the API being served.
 //! Connections are generic over the underlying byte stream.
@@ -7,6 +7,7 @@
 pub(crate) mod accept;
 pub(crate) mod credentials;
 mod evictable;
+mod http2;
 pub(crate) mod limits;
 pub(crate) mod quota;
 pub(crate) mod shared;

@@ -1,10 +1,10 @@
-//! Accepting connections, and serving HTTP/1.1 on them.
+//! Accepting connections, detecting their HTTP version, and serving HTTP/1.1.
 
 use crate::connection::limits::{Connection, Connections, Order, Slot};
 use crate::connection::shared::{self, Upgrade};
-use crate::connection::tls;
-use crate::connection::watched::{BUFFER_BYTES_MAX, Watched};
+use crate::connection::watched::{BUFFER_BYTES_MAX, HEAD_BYTES_MAX, Watched};
 use crate::connection::{ByteStream, Handler};
+use crate::connection::{http2, tls};
 use crate::http::body::Body;
 use crate::http::request_body::RequestBody;
 use crate::http::route::Port;
@@ -25,9 +25,6 @@ use std::time::Duration;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 
-/// The maximum size of a request head, in bytes: enough for the longest percent-encoded key plus
-/// other headers.
-const HEAD_BYTES_MAX: usize = 96 << 10;
 /// The delay after a failed accept, which usually means that file descriptors ran out.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 /// The response to a connection that exceeds the limit.
@@ -93,10 +90,17 @@ async fn open<H: Handler>(handler: Arc<H>, https: Option<Https>, stream: TcpStre
 }
 
 /// Serves one connection until it ends or is forcibly closed.
-async fn serve<H: Handler, S: ByteStream>(handler: Arc<H>, stream: S, slot: Slot) {
+pub(super) async fn serve<H: Handler, S: ByteStream>(handler: Arc<H>, stream: S, slot: Slot) {
+    let mut socket = Watched::new(stream, slot.conn.clone());
+    let Some(is_http2) = socket.starts_with(http2::PREFACE).await else { return };
+    if is_http2 {
+        if let Err(error) = http2::serve(handler, socket, slot.conn.clone(), slot.timeouts()).await {
+            tracing::debug!(%error, "an HTTP/2 connection ended with an error");
+        }
+        return;
+    }
     let (handler, conn) = (&*handler, &slot.conn);
     let upgrade = Mutex::new(None);
-    let socket = Watched::new(stream, conn.clone());
     if let Err(error) = serve_http1(handler, socket, conn.port, conn, &upgrade).await {
         tracing::debug!(%error, "a connection ended with an error");
         return;

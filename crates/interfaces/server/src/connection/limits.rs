@@ -25,7 +25,7 @@ use tokio::sync::Notify;
 pub(crate) const TICK: Duration = Duration::from_millis(250);
 /// The minimum average rate at which a client must read while the server waits for it: 16 KiB per
 /// second. An unread response holds memory.
-const RESPONSE_BYTES_PER_TICK_MIN: usize = 4 << 10;
+pub(super) const RESPONSE_BYTES_PER_TICK_MIN: usize = 4 << 10;
 /// When the connection limit is reached, a connection that has been idle for this long is closed to
 /// make room for a new one.
 const REPLACED_AFTER: Duration = Duration::from_secs(5);
@@ -52,7 +52,7 @@ pub(crate) enum Phase {
 pub(crate) struct Connection {
     /// The low two bits hold the phase; the remaining bits hold the tick at which it began.
     phase: AtomicU64,
-    /// Requests being handled. Only shared connections have more than one.
+    /// Requests being handled. Only HTTP/2 and shared connections have more than one.
     requests: AtomicU32,
     /// The tick at which a write became blocked on the client, plus one. Zero if no write is
     /// blocked.
@@ -426,6 +426,20 @@ pub(crate) struct Slot {
     connections: Arc<Connections>,
     pub(crate) conn: Arc<Connection>,
     id: u64,
+}
+
+/// The header and write timeouts, in ticks.
+#[derive(Clone, Copy)]
+pub(super) struct Timeouts {
+    pub(super) head: u32,
+    pub(super) write: u32,
+}
+
+impl Slot {
+    pub(super) fn timeouts(&self) -> Timeouts {
+        let limits = &self.connections.limits;
+        Timeouts { head: limits.head, write: limits.write }
+    }
 }
 
 impl Drop for Slot {

@@ -54,6 +54,8 @@ pub(super) enum Buffer {
     Tls,
     /// A large, partially received request head or frame.
     Head,
+    /// The protocol state and receive window of an HTTP/2 connection.
+    Http2,
 }
 
 /// One user's resource quota.
@@ -182,7 +184,7 @@ pub(super) struct Account {
     /// A slot in the payer's connection quota.
     slot: Option<Permit>,
     /// The size of each [`Buffer`], and its reservation if the payer had room for it.
-    buffers: [(usize, Option<Permit>); 2],
+    buffers: [(usize, Option<Permit>); 3],
     /// The connection's key in the evictable pool, with its class and charged size.
     pooled: Option<(PoolKey, (Class, usize))>,
     /// See [`Class::Established`].
@@ -243,15 +245,16 @@ impl Connection {
         self.settle(&mut account);
     }
 
-    /// Charges the connection to the requester, and returns the budget for the request. A shared
-    /// connection carries concurrent requests, so it remains charged to the same user for as long
-    /// as that user's credentials are valid.
+    /// Charges the connection to the requester, and returns the budget for the request. A shared or
+    /// HTTP/2 connection carries concurrent requests, so it remains charged to the same user for as
+    /// long as that user's credentials are valid.
     pub(crate) fn charge(self: &Arc<Self>, requester: Requester<'_>) -> MemoryBudget {
         let mut account = locked(&self.account);
         if !account.payer.is(requester) || !account.is_established {
             account.is_established = true;
             let payer = self.quotas.payer(requester);
-            if self.credentials.is_upgraded() && matches!(account.payer, Payer::User(..)) {
+            let is_http2 = 0 < account.buffers[Buffer::Http2 as usize].0;
+            if (is_http2 || self.credentials.is_upgraded()) && matches!(account.payer, Payer::User(..)) {
                 return self.quotas.memory(&payer).clone();
             }
             account.set_payer(payer);
@@ -260,7 +263,7 @@ impl Connection {
         self.quotas.memory(&account.payer).clone()
     }
 
-    /// The budget for frames on a shared connection before they are authenticated.
+    /// The budget for requests on a shared or HTTP/2 connection before they are authenticated.
     pub(super) fn frame_memory(&self) -> MemoryBudget {
         self.quotas.memory(&locked(&self.account).payer).clone()
     }
@@ -319,8 +322,8 @@ impl Connection {
             }
             return is_covered;
         }
-        let [(tls, _), (head, _)] = account.buffers;
-        let bytes = CONNECTION_BYTES.max(tls);
+        let [(tls, _), (head, _), (http2, _)] = account.buffers;
+        let bytes = CONNECTION_BYTES.max(tls) + http2;
         let (class, bytes) = match (account.has_grown || 0 < head, account.is_established) {
             (true, _) => (Class::Large, bytes + GROWTH_BYTES),
             (false, true) => (Class::Established, bytes),

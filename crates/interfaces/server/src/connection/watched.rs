@@ -6,23 +6,29 @@
 //! pipelined request (one sent before the previous response) bypasses this check.
 
 use crate::connection::ByteStream;
-use crate::connection::limits::{Connection, Phase};
+use crate::connection::limits::{Connection, Order, Phase};
 use crate::connection::quota::Buffer;
+use std::future::poll_fn;
 use std::io::{self, IoSlice};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, ReadBuf};
 
 /// The number of request head bytes that are exempt from the memory budget: the size of hyper's
 /// initial buffer.
 const HEAD_BYTES_FREE: usize = 8 << 10;
+/// The maximum size of a request head, in bytes: enough for the longest percent-encoded key plus
+/// other headers.
+pub(super) const HEAD_BYTES_MAX: usize = 96 << 10;
 /// The maximum size of a connection's read or write buffer.
 pub(crate) const BUFFER_BYTES_MAX: usize = 128 << 10;
 
 /// A stream wrapper that reports read and write activity to its [`Connection`].
 pub(crate) struct Watched<S> {
     stream: S,
+    /// Bytes that [`Watched::starts_with`] has read ahead.
+    peeked: Vec<u8>,
     conn: Arc<Connection>,
     /// The number of bytes received so far for the current head or frame.
     unfinished_bytes: usize,
@@ -81,6 +87,7 @@ impl<S> Watched<S> {
     pub(crate) fn new(stream: S, conn: Arc<Connection>) -> Watched<S> {
         Watched {
             stream,
+            peeked: Vec::new(),
             conn,
             unfinished_bytes: 0,
             framed: false,
@@ -132,6 +139,46 @@ impl<S> Watched<S> {
     }
 }
 
+impl<S: ByteStream> Watched<S> {
+    /// Whether the input starts with `prefix`. Consumes nothing. Returns `None` if the connection
+    /// fails or is ordered to close first.
+    pub(super) async fn starts_with(&mut self, prefix: &[u8]) -> Option<bool> {
+        let Watched { stream, peeked, conn, .. } = self;
+        peeked.reserve_exact(HEAD_BYTES_FREE);
+        while peeked.len() < prefix.len() && prefix.starts_with(peeked.as_slice()) {
+            let stopped = poll_fn(|cx| match conn.poll_order(cx) {
+                Order::Run => Poll::Pending,
+                Order::Drain | Order::Cut => Poll::Ready(()),
+            });
+            let count = tokio::select! {
+                biased;
+                read = stream.read_buf(&mut *peeked) => read.ok()?,
+                () = stopped => return None,
+            };
+            if count == 0 {
+                break;
+            }
+            conn.bytes_arrived();
+        }
+        Some(peeked.starts_with(prefix))
+    }
+
+    /// Reads without treating the bytes as part of a request head.
+    pub(super) fn poll_read_unwatched(
+        &mut self,
+        cx: &mut Context<'_>,
+        buf: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        if self.peeked.is_empty() {
+            return Pin::new(&mut self.stream).poll_read(cx, buf);
+        }
+        let (now, later) = self.peeked.split_at(self.peeked.len().min(buf.remaining()));
+        buf.put_slice(now);
+        self.peeked = later.to_vec();
+        Poll::Ready(Ok(()))
+    }
+}
+
 impl<S: ByteStream> AsyncRead for Watched<S> {
     fn poll_read(
         mut self: Pin<&mut Self>,
@@ -139,7 +186,7 @@ impl<S: ByteStream> AsyncRead for Watched<S> {
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let before = buf.filled().len();
-        let read = Pin::new(&mut self.stream).poll_read(cx, buf);
+        let read = self.poll_read_unwatched(cx, buf);
         let arrived = buf.filled().len() - before;
         if 0 < arrived {
             let phase = self.conn.bytes_arrived();
@@ -206,7 +253,6 @@ mod tests {
     use crate::http::route::Port;
     use skein_cell::MemoryBudget;
     use std::net::Ipv4Addr;
-    use tokio::io::AsyncReadExt as _;
 
     #[test]
     fn a_hash_is_seen_in_the_first_line_of_a_request_however_that_arrives() {

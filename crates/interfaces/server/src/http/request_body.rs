@@ -33,6 +33,8 @@ const DISCARD_TIME_MAX: Duration = Duration::from_secs(5);
 pub enum RequestBody {
     /// The body is still arriving over a dedicated connection.
     Arriving(Incoming),
+    /// The body is still arriving on an HTTP/2 stream.
+    Http2(Incoming),
     /// The body arrived with its request, over a shared connection.
     Whole(Bytes),
     /// The body is decompressed as it arrives. The decoder is dropped at the end.
@@ -101,6 +103,11 @@ impl http_body::Body for RequestBody {
                 }
                 Poll::Ready(frame.map(|frame| frame.map_err(Into::into)))
             }
+            RequestBody::Http2(body) => Poll::Ready(match ready!(Pin::new(&mut *body).poll_frame(cx)) {
+                // hyper reports a reset with `NO_ERROR` as the end, although the body is truncated.
+                None if !body.is_end_stream() => Some(Err(BodyError::from("the stream was reset"))),
+                frame => frame.map(|frame| frame.map_err(BodyError::from)),
+            }),
             RequestBody::Compressed(body) => poll_decoded(body, cx),
             RequestBody::Whole(bytes) if bytes.is_empty() => Poll::Ready(None),
             RequestBody::Whole(bytes) => Poll::Ready(Some(Ok(Frame::data(std::mem::take(bytes))))),
@@ -109,7 +116,7 @@ impl http_body::Body for RequestBody {
 
     fn is_end_stream(&self) -> bool {
         match self {
-            RequestBody::Arriving(body) => body.is_end_stream(),
+            RequestBody::Arriving(body) | RequestBody::Http2(body) => body.is_end_stream(),
             RequestBody::Whole(bytes) => bytes.is_empty(),
             RequestBody::Compressed(body) => body.1.is_none(),
         }
@@ -117,7 +124,7 @@ impl http_body::Body for RequestBody {
 
     fn size_hint(&self) -> SizeHint {
         match self {
-            RequestBody::Arriving(body) => body.size_hint(),
+            RequestBody::Arriving(body) | RequestBody::Http2(body) => body.size_hint(),
             RequestBody::Whole(bytes) => SizeHint::with_exact(bytes.len() as u64),
             RequestBody::Compressed(_) => SizeHint::default(),
         }

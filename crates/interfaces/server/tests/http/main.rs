@@ -2,6 +2,7 @@
 
 #![allow(clippy::unwrap_used)]
 
+mod http2;
 mod rows;
 mod server;
 mod support;

@@ -78,7 +78,7 @@ async fn both_ports_take_tls_and_plain_http() {
 async fn nonsense_after_the_first_byte_of_tls_closes_that_connection_only() {
     let secure = Secure::start(&[]);
     for bytes in
-        [&b"\x16nonsense, and more of it"[..], b"\x16\x03\x01\xFF\xFF", b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"]
+        [&b"\x16nonsense, and more of it"[..], b"\x16\x03\x01\xFF\xFF", b"PRI * HTTP/2.0\r\n\r\nXX\r\n\r\n"]
     {
         let mut stream = TcpStream::connect(&secure.server.http).unwrap();
         stream.set_read_timeout(Some(Duration::from_secs(30))).unwrap();

@@ -1,0 +1,195 @@
+//! The socket below an HTTP/2 connection: write coalescing, and rate limits on frames.
+//!
+//! hyper bounds the memory that a flood can use, but not the CPU time, and it has no timeout for a
+//! header block. This module follows the frame headers in the input to enforce both.
+
+use super::PREFACE;
+use crate::connection::ByteStream;
+use crate::connection::watched::Watched;
+use bytes::{Buf as _, BytesMut};
+use skein_model::locked;
+use std::io;
+use std::pin::Pin;
+use std::sync::{Arc, Mutex};
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::time::Instant;
+
+// Frame types and flags (RFC 9113, section 6).
+pub(super) const DATA: u8 = 0;
+pub(super) const HEADERS: u8 = 1;
+pub(super) const RST_STREAM: u8 = 3;
+const WINDOW_UPDATE: u8 = 8;
+pub(super) const CONTINUATION: u8 = 9;
+pub(super) const END_HEADERS: u8 = 4;
+
+/// The rate limit for stream resets and, separately, for other control frames.
+pub(super) const FRAMES_PER_SECOND_MAX: u32 = 1024;
+/// The number of bytes read before streams run. This bounds what hyper decodes before admission.
+const TURN_BYTES_MAX: usize = 64 << 10;
+/// The maximum size of the output buffer.
+const OUTPUT_BYTES_MAX: usize = 64 << 10;
+/// A larger output buffer is charged as growth.
+const OUTPUT_BYTES_FREE: usize = 8 << 10;
+
+/// Follows the frame boundaries in the input.
+struct FrameScanner {
+    header: [u8; 9],
+    header_bytes: usize,
+    /// The number of bytes before the next frame header.
+    skip_bytes: usize,
+    /// The age of the incomplete header block or connection preface.
+    head_ticks: Option<u32>,
+    head_bytes: usize,
+    /// Whether more frames of the header block or preface follow the current frame.
+    head_continues: bool,
+    period_start: Instant,
+    resets: u32,
+    control_frames: u32,
+}
+
+impl FrameScanner {
+    fn scan(&mut self, mut input: &[u8]) -> io::Result<()> {
+        while !input.is_empty() {
+            if self.skip_bytes == 0 {
+                let count = input.len().min(self.header.len() - self.header_bytes);
+                input.copy_to_slice(&mut self.header[self.header_bytes..self.header_bytes + count]);
+                self.header_bytes += count;
+                if self.header_bytes < self.header.len() {
+                    break;
+                }
+                self.begin_frame()?;
+            }
+            let count = input.len().min(self.skip_bytes);
+            input = &input[count..];
+            self.skip_bytes -= count;
+            if self.skip_bytes == 0 && !self.head_continues {
+                (self.head_ticks, self.head_bytes) = (None, 0);
+            }
+        }
+        Ok(())
+    }
+
+    fn begin_frame(&mut self) -> io::Result<()> {
+        let [high, middle, low, kind, flags, ..] = self.header;
+        self.skip_bytes = u32::from_be_bytes([0, high, middle, low]) as usize;
+        (self.header_bytes, self.head_continues) = (0, false);
+        match kind {
+            DATA | WINDOW_UPDATE => {}
+            HEADERS | CONTINUATION => {
+                self.head_ticks = self.head_ticks.or(Some(0));
+                self.head_bytes += self.skip_bytes;
+                self.head_continues = flags & END_HEADERS == 0;
+                // Some clients send a PING or PRIORITY frame with every request.
+                self.control_frames = self.control_frames.saturating_sub(1);
+            }
+            _ => {
+                if Duration::from_secs(1) <= self.period_start.elapsed() {
+                    (self.period_start, self.resets, self.control_frames) = (Instant::now(), 0, 0);
+                }
+                let count = if kind == RST_STREAM { &mut self.resets } else { &mut self.control_frames };
+                *count += 1;
+                if FRAMES_PER_SECOND_MAX < *count {
+                    return Err(io::Error::other("the client sent too many control frames"));
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+/// A socket that buffers its output until the end of a *turn*: one poll of the connection.
+pub(super) struct Socket<S> {
+    stream: Watched<S>,
+    frames: FrameScanner,
+    output: BytesMut,
+    turn_bytes: usize,
+}
+
+impl<S: ByteStream> Socket<S> {
+    pub(super) fn new(stream: Watched<S>) -> Self {
+        let frames = FrameScanner {
+            header: [0; 9],
+            header_bytes: 0,
+            skip_bytes: PREFACE.len(),
+            head_ticks: Some(0),
+            head_bytes: 0,
+            head_continues: true,
+            period_start: Instant::now(),
+            resets: 0,
+            control_frames: 0,
+        };
+        Self { stream, frames, output: BytesMut::new(), turn_bytes: 0 }
+    }
+
+    /// The age of the incomplete header block, if there is one. The caller advances it.
+    pub(super) fn head_ticks(&mut self) -> Option<&mut u32> {
+        self.frames.head_ticks.as_mut()
+    }
+
+    /// Sends the output of this turn. Returns `false` if some of it must wait for the client.
+    pub(super) fn end_turn(&mut self, cx: &mut Context<'_>) -> io::Result<bool> {
+        self.turn_bytes = 0;
+        match self.poll_send(cx) {
+            Poll::Ready(sent) => sent.map(|()| true),
+            Poll::Pending => Ok(false),
+        }
+    }
+
+    fn poll_send(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        if OUTPUT_BYTES_FREE < self.output.len() {
+            self.stream.note_growth();
+        }
+        while !self.output.is_empty() {
+            match ready!(Pin::new(&mut self.stream).poll_write(cx, &self.output))? {
+                0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
+                written => self.output.advance(written),
+            }
+        }
+        Pin::new(&mut self.stream).poll_flush(cx)
+    }
+}
+
+/// hyper's handle to a [`Socket`]. Only the connection's task takes the lock.
+pub(super) struct SharedSocket<S>(pub(super) Arc<Mutex<Socket<S>>>);
+
+impl<S: ByteStream> AsyncRead for SharedSocket<S> {
+    fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        let mut socket = locked(&*self.0);
+        if TURN_BYTES_MAX <= socket.turn_bytes {
+            cx.waker().wake_by_ref();
+            return Poll::Pending;
+        }
+        let before = buf.filled().len();
+        ready!(socket.stream.poll_read_unwatched(cx, buf))?;
+        let arrived = &buf.filled()[before..];
+        socket.turn_bytes += arrived.len();
+        socket.frames.scan(arrived)?;
+        let head_bytes = socket.frames.head_bytes;
+        Poll::Ready(socket.stream.unfinished(head_bytes))
+    }
+}
+
+impl<S: ByteStream> AsyncWrite for SharedSocket<S> {
+    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
+        let mut socket = locked(&*self.0);
+        if OUTPUT_BYTES_MAX <= socket.output.len() {
+            ready!(socket.poll_send(cx))?;
+        }
+        let count = buf.len().min(OUTPUT_BYTES_MAX - socket.output.len());
+        socket.output.extend_from_slice(&buf[..count]);
+        Poll::Ready(Ok(count))
+    }
+
+    /// Leaves flushing to [`Socket::end_turn`], because hyper flushes after most DATA frames.
+    fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let mut socket = locked(&*self.0);
+        ready!(socket.poll_send(cx))?;
+        Pin::new(&mut socket.stream).poll_shutdown(cx)
+    }
+}

@@ -7,6 +7,7 @@ use crate::connections::Connections;
 use crate::network::Io;
 use crate::options::{Limits, Timeouts};
 use crate::refusal::Reason;
+use crate::revocations::RevocationCheck;
 use crate::send_queues::{Control, SendQueues};
 use crate::wire::{FRAME_BYTES_MAX, Frame, FrameError, HEAD_BYTES};
 use bytes::{Buf, Bytes, BytesMut};
@@ -228,6 +229,7 @@ impl Conn {
         board: &Arc<Connections>,
     ) -> End {
         let mut arrivals = Arrivals::new(self.clone(), handler.clone(), board.clone());
+        let mut revocations = RevocationCheck::new(board, &self.peer);
         // The buffer grows with the frames, so that an idle connection needs little memory.
         let mut buffer = BytesMut::new();
         loop {
@@ -243,7 +245,7 @@ impl Conn {
                 Err(error) => return End::Io(error),
             }
             self.heard.fetch_add(1, Ordering::Relaxed);
-            if let Some(source) = board.revoked_according_to(&self.peer).await {
+            if let Some(source) = revocations.revoked_by().await {
                 tracing::warn!(host = %self.peer.identity.host, %source, "closing the connection to a peer that was reported as revoked");
                 return End::Revoked;
             }

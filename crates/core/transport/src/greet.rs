@@ -16,6 +16,7 @@ use crate::hello::{Greeting, GreetingError, HEAD_BYTES, Head, Hello, MAGIC};
 use crate::https::HANDSHAKE_BYTE;
 use crate::network::Io;
 use crate::refusal::{By, Reason};
+use crate::revocations::RevocationCheck;
 use crate::secret::{Nonce, Purpose, Secret, nonce};
 use crate::tls::{Tls, any_host, key_in};
 use crate::wire::Frame;
@@ -483,7 +484,8 @@ async fn admit(
     if board.options.tls.is_some() && board.state().peers.is_empty() {
         board.fetch_revocations().await;
     }
-    let Some(source) = board.revoked_according_to(&peer).await else { return Ok(peer) };
+    let source = RevocationCheck::new(board, &peer).revoked_by().await;
+    let Some(source) = source else { return Ok(peer) };
     let text = format!(
         "host {source} reports that host {} or its certificate was revoked; check `skein audit`, and if \
          the report is false, block the reporting host and restart the peer that received the report",

@@ -57,28 +57,53 @@ pub(crate) async fn watch_for_pauses(board: Arc<Connections>) {
     }
 }
 
-impl Connections {
+/// Checks one peer against the revocation lists. Once the peer is known to be in no list, the lists
+/// are searched again only after they change.
+pub(crate) struct RevocationCheck<'a> {
+    board: &'a Connections,
+    peer: &'a PeerInfo,
+    lists: watch::Receiver<BTreeMap<HostId, List>>,
+    /// Whether the last search found the peer in no list.
+    is_unlisted: bool,
+}
+
+impl<'a> RevocationCheck<'a> {
+    pub(crate) fn new(board: &'a Connections, peer: &'a PeerInfo) -> RevocationCheck<'a> {
+        RevocationCheck { board, peer, lists: board.revocations.by_source.subscribe(), is_unlisted: false }
+    }
+
     /// Returns a host whose revocation list contains the peer. If the process was suspended, waits
     /// for new lists first. Lists from hosts that the handler knows to be revoked are ignored.
-    pub(crate) async fn revoked_according_to(&self, peer: &PeerInfo) -> Option<HostId> {
+    pub(crate) async fn revoked_by(&mut self) -> Option<HostId> {
+        let (board, peer) = (self.board, self.peer);
         // If TLS is disabled, skip the check, because a revoked host could simply claim another ID.
-        self.options.tls.as_ref()?;
-        let RevocationLists { by_source, awake, .. } = &self.revocations;
+        board.options.tls.as_ref()?;
+        let awake = &board.revocations.awake;
         if PAUSE < awake.borrow().elapsed() {
             let _ = awake.subscribe().wait_for(|awake| awake.elapsed() <= PAUSE).await;
+        }
+        if self.is_unlisted && !self.lists.has_changed().unwrap_or(true) {
+            return None;
         }
         let matches = |entry: &Revocation| match *entry {
             Revocation::Host(host) => host == peer.identity.host,
             Revocation::Key(key) => Some(key) == peer.key,
         };
-        let is_trusted = |source: &PeerInfo| self.handler().is_none_or(|it| !it.is_revoked(source));
-        let lists = by_source.borrow();
-        lists
-            .iter()
-            .find(|(_, (source, list))| list.iter().any(matches) && is_trusted(source))
-            .map(|it| *it.0)
+        self.is_unlisted = true;
+        for (host, (source, list)) in self.lists.borrow_and_update().iter() {
+            if list.iter().any(matches) {
+                // Trust in the source can change while the lists stay the same.
+                self.is_unlisted = false;
+                if board.handler().is_none_or(|it| !it.is_revoked(source)) {
+                    return Some(*host);
+                }
+            }
+        }
+        None
     }
+}
 
+impl Connections {
     /// Fetches the lists from all sources. Concurrent calls share one round of requests.
     pub(crate) async fn fetch_revocations(&self) {
         let called = Instant::now();

@@ -49,15 +49,14 @@ struct FirstLine {
     /// The first line is complete.
     done: bool,
     has_hash: bool,
-    /// The last bytes of the line so far.
-    end: Vec<u8>,
+    /// The last bytes of the line so far, padded with leading zeros.
+    end: [u8; b" HTTP/1.1\r".len()],
 }
 
 impl FirstLine {
     /// Scans newly received bytes. Returns `true` if they complete a request line that contains a
     /// `#`.
     fn look(&mut self, phase: Phase, mut arrived: &[u8]) -> bool {
-        const VERSION: &[u8] = b" HTTP/1.1\r";
         match phase {
             Phase::Idle => *self = FirstLine::default(),
             Phase::Head => {}
@@ -69,8 +68,10 @@ impl FirstLine {
                 None => (arrived, None),
             };
             self.has_hash |= memchr::memchr(b'#', line).is_some();
-            self.end.extend_from_slice(&line[line.len().saturating_sub(VERSION.len())..]);
-            self.end.drain(..self.end.len().saturating_sub(VERSION.len()));
+            let tail = &line[line.len().saturating_sub(self.end.len())..];
+            let kept = self.end.len() - tail.len();
+            self.end.copy_within(tail.len().., 0);
+            self.end[kept..].copy_from_slice(tail);
             let Some(rest) = rest else { return false };
             let line = self.end.trim_ascii_end();
             if line.ends_with(b" HTTP/1.1") || line.ends_with(b" HTTP/1.0") {

@@ -20,8 +20,8 @@ pub(crate) fn complete(response: &mut Response<Body>, is_row: bool, has_users: i
     let headers = response.headers_mut();
     if !is_value {
         headers.entry(CACHE_CONTROL).or_insert(REVALIDATE);
-    } else if has_users() {
-        headers.entry(CACHE_CONTROL).or_insert(HeaderValue::from_static("private, no-cache"));
+    } else if !headers.contains_key(CACHE_CONTROL) && has_users() {
+        headers.insert(CACHE_CONTROL, HeaderValue::from_static("private, no-cache"));
     }
     // Combine multiple `Vary` headers, because nginx before 1.23 reads only the last one.
     if headers.keys_len() < headers.len() && headers.get_all(VARY).iter().nth(1).is_some() {

@@ -4,6 +4,7 @@
 //! contended, and responses that complete together share one write. [`socket`] limits frames, and
 //! [`stream`] adapts requests and responses.
 
+mod path_guard;
 mod socket;
 mod stream;
 #[cfg(test)]

@@ -4,6 +4,7 @@
 //! header block. This module follows the frame headers in the input to enforce both.
 
 use super::PREFACE;
+use super::path_guard::PathGuard;
 use crate::connection::ByteStream;
 use crate::connection::watched::Watched;
 use bytes::{Buf as _, BytesMut};
@@ -23,6 +24,8 @@ pub(super) const RST_STREAM: u8 = 3;
 const WINDOW_UPDATE: u8 = 8;
 pub(super) const CONTINUATION: u8 = 9;
 pub(super) const END_HEADERS: u8 = 4;
+pub(super) const PADDED: u8 = 8;
+pub(super) const PRIORITY: u8 = 32;
 
 /// The rate limit for stream resets and, separately, for other control frames.
 pub(super) const FRAMES_PER_SECOND_MAX: u32 = 1024;
@@ -44,17 +47,21 @@ struct FrameScanner {
     head_bytes: usize,
     /// Whether more frames of the header block or preface follow the current frame.
     head_continues: bool,
+    paths: PathGuard,
+    /// The length of the padding of the current frame.
+    padding: usize,
     period_start: Instant,
     resets: u32,
     control_frames: u32,
 }
 
 impl FrameScanner {
-    fn scan(&mut self, mut input: &[u8]) -> io::Result<()> {
+    fn scan(&mut self, mut input: &mut [u8]) -> io::Result<()> {
         while !input.is_empty() {
             if self.skip_bytes == 0 {
                 let count = input.len().min(self.header.len() - self.header_bytes);
-                input.copy_to_slice(&mut self.header[self.header_bytes..self.header_bytes + count]);
+                self.header[self.header_bytes..][..count].copy_from_slice(&input[..count]);
+                input = &mut input[count..];
                 self.header_bytes += count;
                 if self.header_bytes < self.header.len() {
                     break;
@@ -62,7 +69,8 @@ impl FrameScanner {
                 self.begin_frame()?;
             }
             let count = input.len().min(self.skip_bytes);
-            input = &input[count..];
+            self.scan_payload(&mut input[..count]);
+            input = &mut input[count..];
             self.skip_bytes -= count;
             if self.skip_bytes == 0 && !self.head_continues {
                 (self.head_ticks, self.head_bytes) = (None, 0);
@@ -71,10 +79,23 @@ impl FrameScanner {
         Ok(())
     }
 
+    /// Passes the part of these payload bytes that belongs to a header block to the path guard.
+    fn scan_payload(&mut self, piece: &mut [u8]) {
+        let [high, middle, low, kind @ (HEADERS | CONTINUATION), flags, ..] = self.header else { return };
+        let has = |flag| kind == HEADERS && flags & flag != 0;
+        let offset = u32::from_be_bytes([0, high, middle, low]) as usize - self.skip_bytes;
+        if let (0, true, Some(padding)) = (offset, has(PADDED), piece.first()) {
+            self.padding = usize::from(*padding);
+        }
+        let start = (usize::from(has(PADDED)) + 5 * usize::from(has(PRIORITY))).saturating_sub(offset);
+        let end = self.skip_bytes.saturating_sub(self.padding).min(piece.len());
+        self.paths.scan(piece.get_mut(start..end).unwrap_or_default());
+    }
+
     fn begin_frame(&mut self) -> io::Result<()> {
         let [high, middle, low, kind, flags, ..] = self.header;
         self.skip_bytes = u32::from_be_bytes([0, high, middle, low]) as usize;
-        (self.header_bytes, self.head_continues) = (0, false);
+        (self.header_bytes, self.head_continues, self.padding) = (0, false, 0);
         match kind {
             DATA | WINDOW_UPDATE => {}
             HEADERS | CONTINUATION => {
@@ -116,6 +137,8 @@ impl<S: ByteStream> Socket<S> {
             head_ticks: Some(0),
             head_bytes: 0,
             head_continues: true,
+            paths: PathGuard::default(),
+            padding: 0,
             period_start: Instant::now(),
             resets: 0,
             control_frames: 0,
@@ -163,7 +186,7 @@ impl<S: ByteStream> AsyncRead for SharedSocket<S> {
         }
         let before = buf.filled().len();
         ready!(socket.stream.poll_read_unwatched(cx, buf))?;
-        let arrived = &buf.filled()[before..];
+        let arrived = &mut buf.filled_mut()[before..];
         socket.turn_bytes += arrived.len();
         socket.frames.scan(arrived)?;
         let head_bytes = socket.frames.head_bytes;

@@ -1,6 +1,8 @@
 //! Tests with raw frames, over an in-memory stream and with a paused clock.
 
-use super::socket::{CONTINUATION, DATA, END_HEADERS, FRAMES_PER_SECOND_MAX, HEADERS, RST_STREAM};
+use super::socket::{
+    CONTINUATION, DATA, END_HEADERS, FRAMES_PER_SECOND_MAX, HEADERS, PADDED, PRIORITY, RST_STREAM,
+};
 use super::{PREFACE, STREAMS_MAX};
 use crate::config::ServerConfig;
 use crate::connection::limits::{Connection, Connections};
@@ -183,4 +185,18 @@ async fn draining_sends_goaway_completes_requests_and_closes() {
     assert!(client.receives(GOAWAY).await);
     assert!(client.receives(DATA).await);
     assert!(!client.receives(DATA).await);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_hash_in_the_path_resets_only_its_stream() {
+    let mut client = Client::connect(&[]).await;
+    client.send(HEADERS, END_STREAM | PADDED | PRIORITY, 1, b"\x02\0\0\0\0\x07\x83\x86\x04\x04/C\0\0").await;
+    client.send(CONTINUATION, END_HEADERS, 1, b"#1").await;
+    assert!(client.receives(RST_STREAM).await);
+    for (stream, block) in [(3, &b"\x83\x86\x04\x83\x63\xFE\xBF"[..]), (5, b"\x83\x86\x04\x06/?k=C#")] {
+        client.send(HEADERS, COMPLETE, stream, block).await;
+        assert!(client.receives(RST_STREAM).await);
+    }
+    client.post(COMPLETE, 7).await;
+    assert_eq!(client.completed().await, 1);
 }

@@ -56,8 +56,12 @@ pub(crate) struct LogEntry {
 }
 
 impl LogEntry {
-    pub(crate) fn new(id: LogId, payload: Payload) -> LogEntry {
+    pub(crate) fn new(id: LogId, mut payload: Payload) -> LogEntry {
         let bytes = codec::encode_entry(&id.leader, &payload);
+        if let Payload::Command(command) = &mut payload {
+            // Keep a single copy of the command, which may be many megabytes long.
+            *command = bytes.slice(bytes.len() - command.len()..);
+        }
         LogEntry { id, payload, bytes }
     }
 

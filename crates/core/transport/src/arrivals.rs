@@ -80,7 +80,8 @@ impl<K> Partial<K> {
             return Err(End::Broke("sent a longer body than announced"));
         }
         if self.body.capacity() < self.body.len() + chunk.len() {
-            self.body.reserve((self.total - self.body.len()).min(self.body.len().max(AHEAD_BYTES)));
+            // Untouched pages cost nothing, whereas each doubling would copy the body.
+            self.body.reserve(self.total - self.body.len());
         }
         self.body.extend_from_slice(chunk);
         Ok(self.body.len() == self.total)

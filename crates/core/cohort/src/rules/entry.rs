@@ -460,7 +460,8 @@ pub(crate) fn encode_write(
     value: Option<&Value>,
     info: &VersionInfo,
 ) {
-    out.reserve(key.len() + 24 + value.map_or(0, |v| v.bytes.len()));
+    // The margin keeps the fields around a large value from reallocating the buffer.
+    out.reserve(key.len() + 24 + value.map_or(0, |v| v.bytes.len() + v.bytes.len() / 64));
     out.put_u64_le(table.0);
     out.put_u16_le(key.len() as u16);
     out.put_slice(key);

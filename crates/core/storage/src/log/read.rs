@@ -104,6 +104,7 @@ fn read_run(
     let mut buffer = vec![0; (end - start) as usize];
     let path = || disk.describe(&segment.name());
     let read = segment.file.read_at(&mut buffer, start).map_err(LogError::io("read", path()))?;
+    let buffer = Bytes::from(buffer);
     for wanted in run {
         let at = place(wanted);
         let from = (at - start) as usize;
@@ -112,7 +113,12 @@ fn read_run(
             Some(Ok((head, Body::Entry { index, payload })))
                 if (head.group, index) == (group.id, wanted.index) =>
             {
-                entries.push((index, Bytes::copy_from_slice(payload)));
+                // An entry must not pin the memory of its neighbours.
+                let is_alone = run.len() == 1;
+                entries.push((
+                    index,
+                    if is_alone { buffer.slice_ref(payload) } else { Bytes::copy_from_slice(payload) },
+                ));
                 continue;
             }
             Some(Ok((head, _))) => format!("record {} of group {}", head.sequence, head.group),

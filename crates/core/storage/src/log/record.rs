@@ -246,6 +246,21 @@ pub(super) fn encode(
     body: &Body<'_>,
 ) -> u32 {
     let start = out.len();
+    let (length, payload) = encode_head(out, seed, (sequence, mark), group, body);
+    out.extend_from_slice(payload);
+    out.resize(start + padded(u64::from(length)) as usize, 0);
+    length
+}
+
+/// Like [`encode`], but returns an entry's payload instead of appending it, and adds no padding.
+pub(super) fn encode_head<'a>(
+    out: &mut Vec<u8>,
+    seed: u32,
+    (sequence, mark): (u64, u64),
+    group: u64,
+    body: &Body<'a>,
+) -> (u32, &'a [u8]) {
+    let (start, mut rest) = (out.len(), &[][..]);
     out.extend_from_slice(&[0; 8]);
     out.extend_from_slice(&sequence.to_le_bytes());
     out.extend_from_slice(&mark.to_le_bytes());
@@ -254,7 +269,7 @@ pub(super) fn encode(
     match body {
         Body::Entry { index, payload } => {
             out.extend_from_slice(&index.to_le_bytes());
-            out.extend_from_slice(payload);
+            rest = payload;
         }
         Body::Vote(bytes) | Body::Committed(bytes) => out.extend_from_slice(bytes),
         Body::Truncate { after: None } | Body::Mark | Body::End | Body::Forget => {}
@@ -265,13 +280,12 @@ pub(super) fn encode(
         }
         Body::State(summary) => summary.encode(out),
     }
-    let length = u32::try_from(out.len() - start).expect("the public functions refuse longer records");
+    let length =
+        u32::try_from(out.len() - start + rest.len()).expect("the public functions refuse longer records");
     out[start + 4..start + 8].copy_from_slice(&length.to_le_bytes());
-    let checksum = crc32c::crc32c_append(seed, &out[start + 4..]);
+    let checksum = crc32c::crc32c_append(crc32c::crc32c_append(seed, &out[start + 4..]), rest);
     out[start..start + 4].copy_from_slice(&checksum.to_le_bytes());
-    let end = start + padded(u64::from(length)) as usize;
-    out.resize(end, 0);
-    length
+    (length, rest)
 }
 
 /// Reads the sequence number from a record header without verifying the checksum.

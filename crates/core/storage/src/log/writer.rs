@@ -9,15 +9,19 @@ use std::time::Instant;
 use super::error::LogError;
 use super::group::Cache;
 use super::lock;
-use super::record::{ALIGN, Body, ENTRY_PREFIX, RECORD_HEADER, Summary, encode, record_bytes};
+use super::record::{ALIGN, Body, ENTRY_PREFIX, RECORD_HEADER, Summary, encode, encode_head, record_bytes};
 use super::segment::{SEGMENT_HEADER, Segment};
 use super::shared::{LastRecord, Op, Queue, Shared, Work};
 
-/// A write buffer larger than this many bytes is freed after use.
-const BUFFER_KEPT: usize = 4 << 20;
+/// The size at which the buffer is written, even in the middle of a round. A payload of this size
+/// is written without being copied to the buffer.
+const BUFFER_BYTES: usize = 1 << 20;
 /// The number of bytes zero-filled ahead of the records. The first write to an allocated block
 /// requires a file system journal update, which can make a sync take up to twice as long.
 const AHEAD: usize = 256 << 10;
+/// The size of each write of zeros. Linux caches a large write in large units (folios), and every
+/// later sync of a record would have to process a whole unit.
+const ZEROED_AT_ONCE: usize = 16 << 10;
 static ZEROS: [u8; 2 * AHEAD] = [0; 2 * AHEAD];
 
 /// The only component that writes to segments once the log is open.
@@ -276,13 +280,29 @@ impl Writer {
             self.begin_next_segment()?;
         }
         let at = self.at();
-        self.put(group, body);
+        if body_bytes < BUFFER_BYTES {
+            self.put(group, body);
+        } else {
+            let sequences = (self.next_sequence, self.durable);
+            let (_, payload) = encode_head(&mut self.buffer, self.segment.seed, sequences, group, body);
+            self.count_record(at, body);
+            let padding = at + record_bytes(body_bytes as u64) - self.at() - payload.len() as u64;
+            self.write_buffer_and(&[payload, &ZEROS[..padding as usize]])?;
+        }
+        if BUFFER_BYTES <= self.buffer.len() {
+            self.write_buffer()?;
+        }
         Ok(at)
     }
 
     fn put(&mut self, group: u64, body: &Body<'_>) {
-        self.last_at = self.at();
+        let at = self.at();
         encode(&mut self.buffer, self.segment.seed, self.next_sequence, self.durable, group, body);
+        self.count_record(at, body);
+    }
+
+    fn count_record(&mut self, at: u64, body: &Body<'_>) {
+        self.last_at = at;
         self.next_sequence += 1;
         self.round.records += 1;
         self.ends_in_mark = matches!(body, Body::Mark);
@@ -320,23 +340,26 @@ impl Writer {
     }
 
     fn write_buffer(&mut self) -> Result<(), LogError> {
+        self.write_buffer_and(&[])
+    }
+
+    /// Writes the buffer, followed by the remaining pieces of its last record.
+    fn write_buffer_and(&mut self, rest: &[&[u8]]) -> Result<(), LogError> {
         // Check that the previous record is still on disk. If it were lost, recovery would not find
         // the records written after it.
         if let Some((at, sequence)) = self.last_written {
             self.shared.check_record(&self.segment, at, sequence)?;
         }
-        let written = self.segment.file.write_at(&self.buffer, self.buffer_at);
-        written.map_err(|error| self.fault("write", error))?;
-        self.buffer_at += self.buffer.len() as u64;
+        for piece in [&self.buffer[..]].iter().chain(rest) {
+            self.segment.file.write_at(piece, self.buffer_at).map_err(|error| self.fault("write", error))?;
+            self.buffer_at += piece.len() as u64;
+            self.round.bytes += piece.len() as u64;
+        }
         if self.written < self.buffer_at {
             self.write_ahead()?;
         }
         self.last_written = Some((self.last_at, self.next_sequence - 1));
-        self.round.bytes += self.buffer.len() as u64;
         self.buffer.clear();
-        if self.buffer.capacity() > BUFFER_KEPT {
-            self.buffer.shrink_to(BUFFER_KEPT);
-        }
         Ok(())
     }
 
@@ -345,7 +368,8 @@ impl Writer {
         let step = AHEAD as u64;
         let to = ((self.buffer_at / step + 2) * step).min(self.segment.bytes);
         let zeros = &ZEROS[..(to - self.buffer_at) as usize];
-        let ahead = self.segment.file.write_at(zeros, self.buffer_at);
+        let mut pieces = zeros.chunks(ZEROED_AT_ONCE).zip((self.buffer_at..).step_by(ZEROED_AT_ONCE));
+        let ahead = pieces.try_for_each(|(zeros, at)| self.segment.file.write_at(zeros, at));
         ahead.map_err(|error| self.fault("write", error))?;
         self.written = to;
         Ok(())

@@ -281,6 +281,10 @@ impl<'a> Pieces<'a> {
                 discard(Pin::new(&mut *self.body)).await;
                 return Err(Problem::no_memory_for_request());
             }
+            if PIECE_BYTES_TRUSTED < piece.len() + data.len() {
+                // As in `read_body`, this avoids the copies of growing by doubling.
+                piece.reserve_exact(size - piece.len());
+            }
             piece.extend_from_slice(&data);
             let earned = Duration::from_secs((piece.len() / BODY_BYTES_PER_SECOND_MIN) as u64);
             if self.config.body_timeout + earned < started.elapsed() {

@@ -249,8 +249,8 @@ pub trait Engine: Send + Sync + 'static {
 
     /// Frees the space of large values that were overwritten or that match the drop rule, which
     /// compactions do not. Returns the bytes of garbage that are left for a later call. Blocks,
-    /// possibly for a long time.
-    fn collect_blobs(&self) -> Result<u64, EngineError> {
+    /// possibly for a long time. Covers the files that contain a selected eight-byte key prefix.
+    fn collect_blobs(&self, _selects: &dyn Fn(u64) -> bool) -> Result<u64, EngineError> {
         Ok(0)
     }
 
@@ -326,7 +326,21 @@ pub trait Load: Send {
 pub type Range<'a> = Box<dyn Iterator<Item = Result<(Bytes, Bytes), EngineError>> + Send + 'a>;
 
 /// Decides from a key and the start of its value whether the whole value is needed.
-pub type NeedsValue<'a> = Box<dyn Fn(&[u8], &[u8]) -> bool + Send + 'a>;
+pub type NeedsValue<'a> = Box<dyn Fn(&[u8], ValuePrefix<'_>) -> bool + Send + 'a>;
+
+/// The iterator returned by [`View::range_partially`].
+pub type PartialRange<'a> = Box<dyn Iterator<Item = Result<PartialEntry, EngineError>> + Send + 'a>;
+
+/// An entry whose value may be truncated.
+#[derive(Debug)]
+pub struct PartialEntry {
+    /// The key.
+    pub key: Bytes,
+    /// The value, or its first [`VALUE_PREFIX_BYTES`] bytes.
+    pub value: Bytes,
+    /// The length of the whole value, in bytes.
+    pub len: usize,
+}
 
 /// A point-in-time snapshot of all keyspaces.
 pub trait View: Send {
@@ -346,7 +360,8 @@ pub trait View: Send {
         from: Bound<&[u8]>,
         to: Bound<&[u8]>,
     ) -> Range<'a> {
-        self.range_partially(order, keyspace, (from, to), Box::new(|_, _| true))
+        let entries = self.range_partially(order, keyspace, (from, to), Box::new(|_, _| true));
+        Box::new(entries.map(|entry| entry.map(|entry| (entry.key, entry.value))))
     }
 
     /// Like [`View::range_in`], but may truncate a value of `Head` or `Past` to its first
@@ -357,7 +372,7 @@ pub trait View: Send {
         keyspace: Keyspace,
         bounds: (Bound<&[u8]>, Bound<&[u8]>),
         needs_value: NeedsValue<'a>,
-    ) -> Range<'a>;
+    ) -> PartialRange<'a>;
 }
 
 /// Sizes and counters of an engine.

@@ -489,9 +489,16 @@ impl Rows {
     /// Compacts entire keyspaces to drop all data that is not visible at any readable timestamp.
     /// May block for a long time, but reads and writes continue. Each compaction temporarily needs
     /// enough additional disk space for the data that it retains.
+    ///
+    /// Unless only `Tx` is given, this also frees large values, which needs no compaction.
     pub fn reclaim(&self, keyspaces: &[Keyspace]) -> Result<(), RowsError> {
+        let _one_at_a_time = lock(&self.inner.reclaiming);
+        let compacted = self.compact(keyspaces);
+        compacted.and(if keyspaces == [Keyspace::Tx] { Ok(()) } else { self.collect_blobs(&|_| true) })
+    }
+
+    fn compact(&self, keyspaces: &[Keyspace]) -> Result<(), RowsError> {
         let inner = &*self.inner;
-        let _one_at_a_time = lock(&inner.reclaiming);
         for keyspace in keyspaces {
             // Start the garbage recount before the checkpoint, so that every entry to be recounted
             // is flushed and visible to the compaction.
@@ -503,13 +510,13 @@ impl Rows {
             lock(&inner.garbage).end(*keyspace, recount, done.is_ok());
             done?;
         }
-        if keyspaces.iter().any(|it| *it != Keyspace::Tx) { self.collect_blobs() } else { Ok(()) }
+        Ok(())
     }
 
     /// Frees the space of unreadable large values. Whatever may be left is counted as garbage, so
     /// that a later reclaim retries.
-    fn collect_blobs(&self) -> Result<(), RowsError> {
-        let left = self.engine().collect_blobs();
+    fn collect_blobs(&self, of_tables: &dyn Fn(u64) -> bool) -> Result<(), RowsError> {
+        let left = self.engine().collect_blobs(of_tables);
         let bytes = left.as_ref().map_or_else(|_| self.stats().blob_bytes / 20, |left| *left);
         let mut garbage = garbage::Additions::default();
         garbage.add(garbage::Superseded::blobs(TableId(0), bytes));
@@ -548,7 +555,7 @@ fn table_ids(view: &dyn View, ids: RangeInclusive<u64>) -> Result<Vec<TableId>, 
         let Some(entry) = heads.next() else {
             break;
         };
-        let (key, _) = entry?;
+        let key = entry?.key;
         let Some((id, _)) = codec::split_head_key(&key) else {
             return Err(RowsError::undecodable(Keyspace::Head, &key, DecodeError::Short));
         };

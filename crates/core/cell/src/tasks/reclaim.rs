@@ -260,7 +260,7 @@ impl PeerState {
         }
         let has_room = trouble.is_none();
         let done = match checkpoint {
-            Ok(()) if keyspaces.is_empty() => Ok(()),
+            Ok(()) if keyspaces.is_empty() && before.blob_bytes == 0 => Ok(()),
             Ok(()) => {
                 let rows = cohort.rows();
                 after_checkpoint(cohort, move || rows.reclaim(&keyspaces)).await

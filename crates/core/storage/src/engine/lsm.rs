@@ -67,6 +67,13 @@ const ROUND: Duration = Duration::from_millis(200);
 /// The number of runs at which writes stall, as counted by [`LsmShared::note_runs`].
 const L0_RUNS_MAX: u64 = 24;
 
+/// The number of pointers to deleted blobs that a range read can skip in a few milliseconds.
+const DEAD_POINTERS_QUICK_MAX: u64 = 4 << 10;
+
+/// A buffer that consists mostly of large values is flushed at this size, in bytes. Buffering more
+/// would save no work, because compactions do not copy these values.
+const LARGE_BYTES_BUFFERED: u64 = 12 << 20;
+
 /// Key of the position in [`Keyspace::Meta`]; starts with [`super::ENGINE_KEY`].
 const POSITION_KEY: &[u8] = b"\0position";
 
@@ -122,6 +129,8 @@ struct LsmShared {
     blobs: RwLock<Arc<blobs::BlobFiles>>,
     /// Locked during garbage collection of blob files.
     collecting: Mutex<()>,
+    /// The number of entries whose blobs the last collection found dead. Range reads skip them.
+    dead_pointers: AtomicU64,
     /// Assigns sequence numbers to batches and to the trees' own version changes.
     sequence: SequenceNumberCounter,
     /// Writes with a sequence number below this value are visible to views.
@@ -174,6 +183,8 @@ struct LsmShared {
 struct LsmWriter {
     /// The last position written; initially 0.
     position: u64,
+    /// The bytes of large values in the active buffers.
+    large_bytes: u64,
 }
 
 /// Deletes a directory.
@@ -299,6 +310,7 @@ impl LsmShared {
             number: core.number_engine(),
             blobs: RwLock::new(Arc::new(blobs::open(dir, &core.files)?)),
             collecting: Mutex::default(),
+            dead_pointers: AtomicU64::new(0),
             core,
             handles: AtomicUsize::new(0),
             closed: AtomicBool::new(true),
@@ -307,7 +319,7 @@ impl LsmShared {
             sequence,
             visible: AtomicU64::new(next),
             views: Mutex::default(),
-            writer: Mutex::new(LsmWriter { position }),
+            writer: Mutex::new(LsmWriter { position, large_bytes: 0 }),
             checkpoint: Mutex::default(),
             compacting: RwLock::default(),
             seen: sweep::SeenTables::default(),
@@ -598,7 +610,12 @@ impl Engine for LsmEngine {
         let mut bytes = 0;
         for keyspace in Keyspace::ALL {
             let mut entries = batch.take(keyspace);
-            entries.iter_mut().for_each(|(_, value)| *value = value.take().map(stored_value::encode));
+            for value in entries.iter_mut().filter_map(|(_, value)| value.as_mut()) {
+                *value = stored_value::encode(std::mem::take(value));
+                if blobs::FILE_BYTES_MIN <= value.len() {
+                    writer.large_bytes += value.len() as u64;
+                }
+            }
             if keyspace == Keyspace::Past {
                 batch.blobs.iter().for_each(|(at, blob)| entries[*at].1 = Some(blob.pointer.encode()));
             }
@@ -614,8 +631,12 @@ impl Engine for LsmEngine {
         // Update the counters before a checkpoint can freeze the buffer. Otherwise they could
         // underflow when the checkpoint subtracts these bytes.
         shared.unflushed.fetch_add(bytes, Ordering::AcqRel);
-        shared.active.fetch_add(bytes, Ordering::AcqRel);
+        let active = shared.active.fetch_add(bytes, Ordering::AcqRel) + bytes;
         shared.core.written(bytes);
+        if LARGE_BYTES_BUFFERED.max(active / 2) <= writer.large_bytes {
+            writer.large_bytes = 0;
+            shared.core.request_checkpoint(shared.number);
+        }
         drop(writer);
         Ok(())
     }
@@ -644,7 +665,9 @@ impl Engine for LsmEngine {
         // across a disk sync while it replaces tables.
         let is_still = shared.checkpoint.try_lock().is_ok() && shared.compacting.try_write().is_ok();
         let keyspaces = [Keyspace::Head, Keyspace::Past];
-        is_still && keyspaces.iter().all(|keyspace| shared.images[keyspace.slot()].ranges_are_quick())
+        is_still
+            && shared.dead_pointers.load(Ordering::Relaxed) <= DEAD_POINTERS_QUICK_MAX
+            && keyspaces.iter().all(|keyspace| shared.images[keyspace.slot()].ranges_are_quick())
     }
 
     fn sequence(&self) -> u64 {
@@ -687,8 +710,8 @@ impl Engine for LsmEngine {
         done.map_err(|e| shared.compaction_error(keyspace, e))
     }
 
-    fn collect_blobs(&self) -> Result<u64, EngineError> {
-        self.shared.collect_blobs().map_err(|e| self.shared.record_damage(e))
+    fn collect_blobs(&self, selects: &dyn Fn(u64) -> bool) -> Result<u64, EngineError> {
+        self.shared.collect_blobs(selects).map_err(|e| self.shared.record_damage(e))
     }
 
     fn delete_dead_files(

@@ -2,7 +2,8 @@
 
 use super::{
     DropFilter, DropRule, ENGINE_KEY, Engine, EngineError, EngineStats, FilterUse, Keyspace, Load,
-    NeedsValue, Range, VALUE_PREFIX_BYTES, ValuePrefix, VerifyReport, View, WriteBatch, is_empty_range,
+    NeedsValue, PartialEntry, PartialRange, VALUE_PREFIX_BYTES, ValuePrefix, VerifyReport, View, WriteBatch,
+    is_empty_range,
 };
 use bytes::Bytes;
 use skein_model::{Order, locked};
@@ -284,13 +285,16 @@ impl View for MemView {
         keyspace: Keyspace,
         (from, to): (Bound<&[u8]>, Bound<&[u8]>),
         needs_value: NeedsValue<'a>,
-    ) -> Range<'a> {
+    ) -> PartialRange<'a> {
         if is_empty_range(from, to) {
             return Box::new(std::iter::empty());
         }
         let entries = self.image[keyspace.slot()].range::<[u8], _>((from, to)).map(move |(key, value)| {
             let prefix = prefix(keyspace, value);
-            Ok((key.clone(), if needs_value(key, &prefix) { value.clone() } else { prefix }))
+            let len = value.len();
+            let value =
+                if needs_value(key, ValuePrefix { bytes: &prefix, len }) { value.clone() } else { prefix };
+            Ok(PartialEntry { key: key.clone(), value, len })
         });
         match order {
             Order::Ascending => Box::new(entries),

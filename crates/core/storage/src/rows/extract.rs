@@ -16,7 +16,7 @@ use super::codec::{self, DecodeError, TxOutcome, TxRecord};
 use super::retention::Horizons;
 use super::{IndexEntry, Rows, RowsError, meta};
 use crate::blocking::Pauses;
-use crate::engine::Keyspace;
+use crate::engine::{Keyspace, PartialEntry, ValuePrefix};
 use bytes::{BufMut, Bytes, BytesMut};
 use skein_model::{Slice, TableId, TxClock};
 use std::ops::Bound;
@@ -139,8 +139,20 @@ impl Rows {
         let mut filter = SliceFilter { extract, horizons: &meta.horizons, row: Vec::new(), is_in: false };
         let (mut rows, mut examined, mut after) = (0, 0, Bytes::new());
         let mut pauses = Pauses::default();
-        for entry in view.range(keyspace, bound, Bound::Unbounded) {
-            let (key, value) = entry?;
+        // If the start of a value is not enough to decide, the value is read.
+        let horizons = &meta.horizons;
+        let needs_value = Box::new(move |key: &[u8], prefix: ValuePrefix<'_>| {
+            SliceFilter { extract, horizons, row: Vec::new(), is_in: false }
+                .wants(keyspace, key, prefix.bytes)
+                .unwrap_or(true)
+        });
+        for entry in view.range_partially(
+            skein_model::Order::Ascending,
+            keyspace,
+            (bound, Bound::Unbounded),
+            needs_value,
+        ) {
+            let PartialEntry { key, value, .. } = entry?;
             let bytes = ENTRY_PREFIX + key.len() + value.len();
             if EXAMINED_MAX <= examined || (0 < chunk.len() && bytes_max < chunk.len() + bytes) {
                 // Copy the key, so that it does not pin a whole block in memory.

@@ -9,7 +9,7 @@ use super::codec::{self, DecodeError};
 use super::origins::{INDEX, IndexEntry};
 use super::retention::is_forgotten_tombstone;
 use super::{Rows, RowsError, TxRecord, Version, decode_head, decode_past, head_at, past_at, version_at};
-use crate::engine::{BLOCK_BYTES_MAX, Keyspace, Range, View};
+use crate::engine::{BLOCK_BYTES_MAX, Keyspace, PartialEntry, PartialRange, ValuePrefix, View};
 use bytes::{Bytes, BytesMut};
 use skein_model::system_tables::{ORIGINS, OUTCOMES};
 use skein_model::{
@@ -26,6 +26,8 @@ const EXAMINED_MAX_COUNTED: usize = 256 << 10;
 const EXAMINED_MAX_IN_PASSING: usize = 512;
 /// The cost of looking up an older version, counted in examined entries.
 const LOOK_UP_COUNTS: usize = 8;
+/// A chunk ends before a version that is larger than this; see [`ScanPosition::is_within_row`].
+const DEFERRED_ABOVE: usize = 256 << 10;
 
 /// The parameters of a scan.
 #[derive(Debug, Clone)]
@@ -71,6 +73,13 @@ pub struct ScanPosition {
 impl ScanPosition {
     /// The start of a table.
     pub const START: ScanPosition = ScanPosition { key: Bytes::new(), time: TxClock::MAX };
+
+    /// Whether the position refers to a particular version of a row. A chunk ends at such a
+    /// position before each large value, so that a merge of many cohorts can postpone reading the
+    /// value until it is the next to be returned.
+    pub fn is_within_row(&self) -> bool {
+        self.time != TxClock::MAX
+    }
 }
 
 /// Size limits for a chunk, which ends when either limit is reached. Every chunk makes progress,
@@ -217,9 +226,9 @@ struct ScanChunk<'a> {
 }
 
 impl<'a> ScanChunk<'a> {
-    /// Iterates over the `Head` entries from `from` to the end of the scan range. Values that the
-    /// scan does not need may be truncated.
-    fn heads(&self, from: &ScanPosition) -> Range<'a> {
+    /// Iterates over the `Head` entries from `from` to the end of the scan range. A value may be
+    /// truncated if it is large, or if the scan probably does not need it.
+    fn heads(&self, from: &ScanPosition) -> PartialRange<'a> {
         let table = self.spec.table;
         let (first, end) = self.spec.rest(from);
         let first = codec::head_key(table, first);
@@ -229,9 +238,11 @@ impl<'a> ScanChunk<'a> {
             (None, None) => None,
         };
         let end = end.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
-        let (spec, returns_values) = (self.spec, self.out.is_some() && !self.spec.keys_only);
-        let needs_value = move |key: &[u8], prefix: &[u8]| {
-            (returns_values || spec.window.pick != Pick::Latest || codec::has_ttl_or_origin(prefix))
+        let (spec, returns_values) = (self.spec, self.returns_values());
+        let needs_value = move |key: &[u8], value: ValuePrefix<'_>| {
+            let is_new = || codec::decode_time(value.bytes).is_some_and(|time| spec.window.since < time);
+            value.len <= DEFERRED_ABOVE
+                && (returns_values && is_new() || codec::has_ttl_or_origin(value.bytes))
                 && spec.slice.contains(table, key.get(8..).unwrap_or_default())
         };
         self.view.range_partially(
@@ -242,18 +253,53 @@ impl<'a> ScanChunk<'a> {
         )
     }
 
+    fn returns_values(&self) -> bool {
+        self.out.is_some() && !self.spec.keys_only
+    }
+
+    /// The position at which a later chunk starts with this row, or with its version at `time`.
+    fn position_at(&self, key: Bytes, time: TxClock) -> ScanPosition {
+        match self.spec.order {
+            Order::Ascending => ScanPosition { key, time },
+            Order::Descending => ScanPosition { key: [&key[..], &[0]].concat().into(), time },
+        }
+    }
+
+    /// The position at which this chunk ends, if a version of `len` bytes must wait for the next.
+    #[inline]
+    fn deferred(
+        &self,
+        from: &ScanPosition,
+        head_key: &Bytes,
+        time: TxClock,
+        len: usize,
+    ) -> Option<ScanPosition> {
+        let is_large = DEFERRED_ABOVE < len && self.returns_values();
+        let position =
+            is_large.then(|| self.position_at(row_key(head_key), time.min(TxClock::MAX.prev())))?;
+        (self.rows != 0 || !from.is_within_row() || from.key != position.key).then_some(position)
+    }
+
+    /// Completes a value of `len` bytes that may be truncated. `None` if it was garbage-collected.
+    #[inline]
+    fn whole(
+        &self,
+        keyspace: Keyspace,
+        key: &[u8],
+        value: Bytes,
+        len: usize,
+    ) -> Result<Option<Bytes>, RowsError> {
+        Ok(if value.len() == len { Some(value) } else { self.view.get(keyspace, key)? })
+    }
+
     fn latest(&mut self, from: &ScanPosition) -> Result<Option<ScanPosition>, RowsError> {
         let Window { since, until, .. } = self.spec.window;
         // Ignore versions from before the last truncation, which deleted them.
         let since = since.max(self.state.as_ref().map_or(TxClock::ZERO, |state| state.emptied_by(until)));
         for head in self.heads(from) {
-            let (head_key, head) = head?;
+            let PartialEntry { key: head_key, value: head, len } = head?;
             if self.is_spent() {
-                let key = match self.spec.order {
-                    Order::Ascending => row_key(&head_key),
-                    Order::Descending => [&row_key(&head_key)[..], &[0]].concat().into(),
-                };
-                return Ok(Some(ScanPosition { key, time: self.time_bound(from, &head_key) }));
+                return Ok(Some(self.position_at(row_key(&head_key), self.time_bound(from, &head_key))));
             }
             self.examined += 1;
             if !self.spec.slice.contains(self.spec.table, head_key.get(8..).unwrap_or_default()) {
@@ -262,11 +308,17 @@ impl<'a> ScanChunk<'a> {
             let at = until.min(self.time_bound(from, &head_key));
             let damaged = |e| RowsError::undecodable(Keyspace::Head, &head_key, e);
             let (time, live) = codec::decode_stamp(&head).map_err(damaged)?;
+            if time <= at && (!live || time <= since) {
+                continue;
+            }
+            if let Some(position) = self.deferred(from, &head_key, at, len) {
+                return Ok(Some(position));
+            }
             if time <= at {
-                if !live
-                    || time <= since
-                    || codec::decode_end(&head).map_err(damaged)?.is_some_and(|end| end <= until)
-                {
+                let needed =
+                    if self.returns_values() || codec::has_ttl_or_origin(&head) { len } else { head.len() };
+                let Some(head) = self.whole(Keyspace::Head, &head_key, head, needed)? else { continue };
+                if codec::decode_end(&head).map_err(damaged)?.is_some_and(|end| end <= until) {
                     continue;
                 }
                 if self.out.is_none() {
@@ -302,7 +354,7 @@ impl<'a> ScanChunk<'a> {
     fn copied(&mut self, from: &ScanPosition) -> Result<Option<ScanPosition>, RowsError> {
         let until = self.spec.window.until;
         for head in self.heads(from) {
-            let (head_key, head) = head?;
+            let PartialEntry { key: head_key, value: head, len } = head?;
             let key = row_key(&head_key);
             if self.is_spent() {
                 return Ok(Some(ScanPosition { key, time: TxClock::MAX }));
@@ -311,6 +363,10 @@ impl<'a> ScanChunk<'a> {
             if !self.spec.slice.contains(self.spec.table, &key) {
                 continue;
             }
+            if let Some(position) = self.deferred(from, &head_key, until, len) {
+                return Ok(Some(position));
+            }
+            let Some(head) = self.whole(Keyspace::Head, &head_key, head, len)? else { continue };
             let mut version = head_at(&head_key, &head, until)?;
             if version.is_none() {
                 self.examined += LOOK_UP_COUNTS;
@@ -377,12 +433,16 @@ impl<'a> ScanChunk<'a> {
     /// Implements the `between` and `through` scan modes, by merging each row's newest version with
     /// its superseded versions.
     fn versions(&mut self, from: &ScanPosition) -> Result<Option<ScanPosition>, RowsError> {
-        let Window { until, .. } = self.spec.window;
+        let Window { pick, since, until } = self.spec.window;
+        // Whether an entry ends its row without being selected, which its first bytes may show.
+        let skips_old =
+            pick != Pick::Through && self.state.as_ref().is_none_or(|it| it.emptied_after(since).is_none());
+        let is_old = |time, prefix: &[u8]| skips_old && time <= since && !codec::has_ttl_or_origin(prefix);
         let mut first = Vec::new();
         codec::past_prefix(self.spec.table, &from.key, &mut first);
         let mut past = PastCursor::start(self.view, &codec::past_key(&first, from.time));
         for head in self.heads(from) {
-            let (head_key, head) = head?;
+            let PartialEntry { key: head_key, value: head, len } = head?;
             let key = row_key(&head_key);
             if self.is_spent() {
                 return Ok(Some(ScanPosition { key, time: self.time_bound(from, &head_key) }));
@@ -393,10 +453,17 @@ impl<'a> ScanChunk<'a> {
             }
             let at = until.min(self.time_bound(from, &head_key));
             codec::past_prefix(self.spec.table, &key, &mut self.prefix);
-            let entry =
-                decode_head(&head).map_err(|e| RowsError::undecodable(Keyspace::Head, &head_key, e))?;
-            let head_time = entry.stamp;
+            let damaged = |e| RowsError::undecodable(Keyspace::Head, &head_key, e);
+            let (head_time, _) = codec::decode_stamp(&head).map_err(damaged)?;
             if head_time <= at {
+                if is_old(head_time, &head) {
+                    continue;
+                }
+                if let Some(position) = self.deferred(from, &head_key, at, len) {
+                    return Ok(Some(position));
+                }
+                let Some(head) = self.whole(Keyspace::Head, &head_key, head, len)? else { continue };
+                let entry = decode_head(&head).map_err(damaged)?;
                 match self.offer_stored(&key, entry.into_version(head_time, &head), TxClock::MAX, at) {
                     Offered::More => {}
                     Offered::RowDone => continue,
@@ -404,19 +471,28 @@ impl<'a> ScanChunk<'a> {
                 }
             }
             loop {
-                let Some((time, version)) = past.next_of(&self.prefix, &mut self.examined)? else { break };
-                let entry = decode_past(&version)
-                    .map_err(|e| RowsError::undecodable(Keyspace::Past, &self.prefix, e))?;
-                let superseded = entry.stamp;
+                let Some((time, stored)) = past.next_of(&self.prefix, &mut self.examined)? else { break };
+                let damaged = |e| RowsError::undecodable(Keyspace::Past, &stored.key, e);
+                let (superseded, _) = codec::decode_stamp(&stored.value).map_err(damaged)?;
+                let resumes_at = self.emptied(time, superseded, at).unwrap_or(time);
                 if self.examined_max <= self.examined {
-                    let time = self.emptied(time, superseded, at).unwrap_or(time);
-                    return Ok(Some(ScanPosition { key, time }));
+                    return Ok(Some(ScanPosition { key, time: resumes_at }));
                 }
                 // Also skip `Past` versions that are not older than the head. They can exist during
                 // log replay.
                 if at < time || head_time <= time {
                     continue;
                 }
+                if is_old(time, &stored.value) {
+                    break;
+                }
+                if let Some(position) = self.deferred(from, &head_key, resumes_at, stored.len) {
+                    return Ok(Some(position));
+                }
+                let Some(version) = self.whole(Keyspace::Past, &stored.key, stored.value, stored.len)? else {
+                    continue;
+                };
+                let entry = decode_past(&version).map_err(damaged)?;
                 match self.offer_stored(&key, entry.into_version(time, &version), superseded, at) {
                     Offered::More => {}
                     Offered::RowDone => break,
@@ -518,15 +594,20 @@ enum Offered {
 /// A cursor that reads superseded versions in order from a given position.
 struct PastCursor<'a> {
     view: &'a dyn View,
-    entries: Range<'a>,
-    next: Option<(Bytes, Bytes)>,
+    entries: PartialRange<'a>,
+    next: Option<PartialEntry>,
 }
 
 impl<'a> PastCursor<'a> {
     fn start(view: &'a dyn View, from: &[u8]) -> PastCursor<'a> {
         PastCursor {
             view,
-            entries: view.range(Keyspace::Past, Bound::Included(from), Bound::Unbounded),
+            entries: view.range_partially(
+                Order::Ascending,
+                Keyspace::Past,
+                (Bound::Included(from), Bound::Unbounded),
+                Box::new(|_, value| value.len <= BLOCK_BYTES_MAX),
+            ),
             next: None,
         }
     }
@@ -537,12 +618,12 @@ impl<'a> PastCursor<'a> {
         &mut self,
         prefix: &[u8],
         examined: &mut usize,
-    ) -> Result<Option<(TxClock, Bytes)>, RowsError> {
+    ) -> Result<Option<(TxClock, PartialEntry)>, RowsError> {
         /// The number of entries to skip one by one before a new seek becomes cheaper.
         const SKIPPED_MAX: usize = 64;
         let mut skipped = 0;
         loop {
-            let (key, version) = match self.next.take() {
+            let entry = match self.next.take() {
                 Some(entry) => entry,
                 None => match self.entries.next() {
                     Some(entry) => {
@@ -552,14 +633,14 @@ impl<'a> PastCursor<'a> {
                     None => return Ok(None),
                 },
             };
-            let Some((found, time)) = codec::split_past_key(&key) else {
-                return Err(RowsError::undecodable(Keyspace::Past, &key, DecodeError::Short));
+            let Some((found, time)) = codec::split_past_key(&entry.key) else {
+                return Err(RowsError::undecodable(Keyspace::Past, &entry.key, DecodeError::Short));
             };
             match found.cmp(prefix) {
                 std::cmp::Ordering::Less => skipped += 1,
-                std::cmp::Ordering::Equal => return Ok(Some((time, version))),
+                std::cmp::Ordering::Equal => return Ok(Some((time, entry))),
                 std::cmp::Ordering::Greater => {
-                    self.next = Some((key, version));
+                    self.next = Some(entry);
                     return Ok(None);
                 }
             }

@@ -130,12 +130,7 @@ impl Rows {
             }
             examined.push((*table, floor));
         }
-        let files = self.engine().files(Keyspace::Head);
-        let has_blobs =
-            |table: TableId| files.iter().any(|it| it.first[..] == table.0.to_be_bytes() && it.bytes != 0);
-        if examined.iter().any(|(table, _)| has_blobs(*table)) {
-            self.collect_blobs()?;
-        }
+        self.collect_blobs(&|id| examined.iter().any(|(table, _)| table.0 == id))?;
         lock(&self.inner.examined_floors).extend(examined);
         Ok(())
     }

@@ -38,7 +38,13 @@ fn time_of(index: usize) -> TxClock {
 }
 
 fn value(number: u8) -> Value {
+    // Large enough for a blob file, and for scans to defer it.
+    static LARGE: [u8; 300 << 10] = [7; 300 << 10];
     match number % 4 {
+        0 if 192 <= number => Value {
+            content_type: ContentType::Other("a/b".into()),
+            bytes: Bytes::from_static(&LARGE[usize::from(number)..]),
+        },
         0 => Value {
             content_type: ContentType::Other("text/plain".into()),
             bytes: Bytes::from(vec![number; 300]),

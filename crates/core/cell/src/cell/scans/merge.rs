@@ -6,7 +6,8 @@
 //!
 //! Memory: each cohort has one chunk ready and one being read, and the chunks of all cohorts total
 //! [`HELD_BYTES`]. A value that is larger than a chunk is charged to a [`MemoryMeter`] instead.
-//! There is no read-ahead past such a value, or while the client is not reading.
+//! There is no read-ahead past such a value, or while the client is not reading. A chunk ends
+//! before a very large value, which is read only when it is next in key order.
 
 use super::meter::MemoryMeter;
 use futures_util::future::BoxFuture;
@@ -41,7 +42,7 @@ pub(crate) trait RowSource: Send + Sync + 'static {
 /// Merges rows from several cohorts in key order.
 pub(crate) struct Merge {
     streams: Vec<Stream>,
-    /// The next key of each stream that has rows.
+    /// The next key of each stream that has rows or a deferred chunk.
     heads: BinaryHeap<(Rank, usize)>,
     order: Order,
     /// Streams that must be read before the next row can be returned.
@@ -60,10 +61,10 @@ enum Rank {
 }
 
 impl Rank {
-    fn of(order: Order, row: &ScanRow) -> Rank {
+    fn of(order: Order, key: &bytes::Bytes) -> Rank {
         match order {
-            Order::Ascending => Rank::Ascending(Reverse(row.key.clone())),
-            Order::Descending => Rank::Descending(row.key.clone()),
+            Order::Ascending => Rank::Ascending(Reverse(key.clone())),
+            Order::Descending => Rank::Descending(key.clone()),
         }
     }
 }
@@ -155,12 +156,14 @@ impl Merge {
             }
             let Some((_, at)) = self.heads.pop() else { return Ok(out) };
             let stream = &mut self.streams[at];
-            if let Some(row) = stream.rows.pop_front() {
-                bytes += row_bytes(&row);
-                out.push(row);
-            }
-            match stream.rows.front() {
-                Some(row) => self.heads.push((Rank::of(self.order, row), at)),
+            let Some(row) = stream.rows.pop_front() else {
+                self.empty.push(at);
+                continue;
+            };
+            bytes += row_bytes(&row);
+            out.push(row);
+            match stream.next_key() {
+                Some(key) => self.heads.push((Rank::of(self.order, key), at)),
                 None if matches!(stream.next, NextChunk::End) => {}
                 None => self.empty.push(at),
             }
@@ -183,11 +186,14 @@ impl Merge {
         while let Some(at) = self.empty.last().copied() {
             let stream = &mut self.streams[at];
             stream.take().await?;
-            if let Some(row) = stream.rows.front() {
-                self.heads.push((Rank::of(self.order, row), at));
+            if let Some(key) = stream.next_key() {
+                self.heads.push((Rank::of(self.order, key), at));
                 self.empty.pop();
                 // The next chunk is read while the client processes this one.
-                if self.goes_on && stream.rows.back().is_some_and(|row| row_bytes(row) <= self.budget.bytes) {
+                if self.goes_on
+                    && stream.deferred_key().is_none()
+                    && stream.rows.back().is_some_and(|row| row_bytes(row) <= self.budget.bytes)
+                {
                     stream.read(self.budget);
                 }
             } else if matches!(stream.next, NextChunk::End) {
@@ -201,6 +207,17 @@ impl Merge {
 }
 
 impl Stream {
+    /// The key at which the next chunk starts, if that chunk may start with a very large value.
+    fn deferred_key(&self) -> Option<&bytes::Bytes> {
+        let NextChunk::From(from) = &self.next else { return None };
+        from.is_within_row().then_some(&from.key)
+    }
+
+    /// A key that none of the stream's remaining rows precedes, unless a chunk is needed first.
+    fn next_key(&self) -> Option<&bytes::Bytes> {
+        self.rows.front().map(|row| &row.key).or_else(|| self.deferred_key())
+    }
+
     /// Requests the next chunk, unless the stream has ended or a request is already in flight.
     fn read(&mut self, budget: ChunkBudget) {
         if let NextChunk::From(from) = &self.next {

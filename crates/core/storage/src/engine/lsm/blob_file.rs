@@ -197,6 +197,19 @@ impl BlobFile {
         self.scan(&|_| true, None)
     }
 
+    /// Fails if any of the selected records was removed.
+    pub(super) fn check_has(&self, selects: &dyn Fn(u32) -> bool) -> Result<(), EngineError> {
+        let index = self.index(&*self.descriptor()?)?;
+        for number in (0..self.records).filter(|number| selects(*number)) {
+            self.extent(number, &index[4 * number as usize..])?.ok_or_else(|| self.invalid(number))?;
+        }
+        Ok(())
+    }
+
+    fn index(&self, file: &File) -> Result<Vec<u8>, EngineError> {
+        read_range(file, &self.path, self.index_at..self.index_at + 4 * (u64::from(self.records) + 1))
+    }
+
     /// Durably writes the next generation, with the records that `keeps` selects. `value_bytes` is
     /// the total size of their values.
     pub(super) fn rewrite(
@@ -204,6 +217,7 @@ impl BlobFile {
         keeps: &dyn Fn(u32) -> bool,
         value_bytes: u64,
     ) -> Result<BlobFile, EngineError> {
+        self.check_has(keeps)?;
         let mut writer = BlobWriter::create(self.dir(), (self.id, self.generation + 1))?;
         self.scan(keeps, Some(&mut writer))?;
         writer.value_bytes = value_bytes;
@@ -224,8 +238,7 @@ impl BlobFile {
         mut copy: Option<&mut BlobWriter>,
     ) -> Result<(), EngineError> {
         let file = File::open(&self.path).map_err(|e| read_error(&self.path, e))?;
-        let index =
-            read_range(&file, &self.path, self.index_at..self.index_at + 4 * (u64::from(self.records) + 1))?;
+        let index = self.index(&file)?;
         let prefixes =
             self.prefixes.iter().flat_map(|run| std::iter::repeat_n(run.prefix, run.records as usize));
         for (number, prefix) in (0..self.records).zip(prefixes) {
@@ -279,6 +292,8 @@ pub(super) struct BlobWriter {
     out: BufWriter<File>,
     pub(super) written: u32,
     unsynced: usize,
+    /// The number of bytes between two syncs.
+    pub(super) sync_bytes: usize,
     offsets: Vec<u32>,
     prefixes: Vec<PrefixRun>,
     value_bytes: u64,
@@ -297,6 +312,7 @@ impl BlobWriter {
             out: BufWriter::with_capacity(BUFFER_BYTES, file),
             written: 0,
             unsynced: 0,
+            sync_bytes: SYNC_BYTES,
             offsets: vec![0],
             prefixes: Vec::new(),
             value_bytes: 0,
@@ -337,7 +353,7 @@ impl BlobWriter {
             self.out.write_all(piece).map_err(|e| io_error("write", &self.path, e))?;
             self.written += piece.len() as u32;
             self.unsynced += piece.len();
-            if SYNC_BYTES <= self.unsynced {
+            if self.sync_bytes <= self.unsynced {
                 self.sync()?;
             }
         }

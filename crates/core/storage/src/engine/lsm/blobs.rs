@@ -32,9 +32,7 @@ pub(super) type BlobFiles = BTreeMap<u64, Arc<BlobFile>>;
 
 /// Whether a stored value qualifies for a blob file.
 pub(super) fn is_separable(keyspace: Keyspace, stored: &[u8]) -> bool {
-    VALUE_BYTES_MIN <= stored.len()
-        && matches!(keyspace, Keyspace::Head | Keyspace::Past)
-        && stored_value::is_plain(stored)
+    VALUE_BYTES_MIN <= stored.len() && matches!(keyspace, Keyspace::Head | Keyspace::Past)
 }
 
 /// Whether so little is left of a file that compactions move its values back into the tables. This
@@ -156,12 +154,13 @@ impl<'a> Separator<'a> {
         Separator { shared, writer: None, finished: Vec::new() }
     }
 
-    /// Writes a [separable](is_separable) value, and returns the encoded pointer.
+    /// Writes a [separable](is_separable) value in its decoded form, and returns the encoded pointer.
     pub(super) fn add(&mut self, key: &[u8], value: &[u8]) -> Result<Bytes, EngineError> {
         let writer = match &mut self.writer {
             Some(writer) => writer,
             none => none.insert(create(self.shared)?),
         };
+        writer.sync_bytes = self.shared.sync_bytes();
         let pointer = writer.add(prefix_sizes::prefix(key), value)?;
         if FILE_BYTES_MAX <= writer.written {
             self.finish_file()?;

@@ -4,7 +4,7 @@
 use super::blobs::{self, Separator};
 use super::buffer::Buffer;
 use super::merge::{Merge, of_buffers};
-use super::stored_value::for_table;
+use super::stored_value::{decode, for_table};
 use super::writeback::Writeback;
 use super::{LsmShared, check, lock, version_file};
 use crate::blocking::Pauses;
@@ -45,7 +45,8 @@ impl LsmShared {
     fn flush_all(&self) -> Result<u64, EngineError> {
         let _one_at_a_time = lock(&self.checkpoint);
         let (position, sealed_bytes) = {
-            let writer = lock(&self.writer);
+            let mut writer = lock(&self.writer);
+            writer.large_bytes = 0;
             // Prevents a view from being created while only some keyspaces are frozen.
             let _views = lock(&self.views);
             self.images.iter().for_each(|image| image.freeze());
@@ -131,7 +132,7 @@ impl LsmShared {
             if let Some(value) =
                 entry.value.as_mut().filter(|it| separates && blobs::is_separable(keyspace, it))
             {
-                *value = separator.add(&entry.key, value).map_err(check::in_callback)?;
+                *value = separator.add(&entry.key, &decode(value.clone())?).map_err(check::in_callback)?;
                 // The table's index retains some keys, which share their allocations with values.
                 entry.key = bytes::Bytes::copy_from_slice(&entry.key);
                 is_cached = false;

@@ -213,9 +213,13 @@ fn of_table(entry: InternalValue) -> BufferEntry {
 }
 
 fn tables(tree: &Tree) -> Tables {
-    // These two reads may be inconsistent if the tree changes between them. This is harmless,
-    // because every change updates the image again.
-    let (version, whole) = (tree.current_version(), tree.get_version_history_lock().latest_version());
+    // Lookups and range reads must see the same tables, or garbage collection could miss a pointer.
+    let (version, whole) = loop {
+        let (version, whole) = (tree.current_version(), tree.get_version_history_lock().latest_version());
+        if tree.current_version().id() == version.id() {
+            break (version, whole);
+        }
+    };
     let number = version.id();
     let markers = version.iter_tables().map(Table::tombstone_count).sum();
     let span = |table: &Table| FileSpan {

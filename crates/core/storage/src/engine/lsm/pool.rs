@@ -81,6 +81,8 @@ struct Wanted {
     busy: BTreeMap<u64, usize>,
     /// Whether a writer is waiting for space.
     flush: bool,
+    /// Engines that have asked for a checkpoint.
+    requested: BTreeSet<u64>,
     /// Engines with a running checkpoint.
     flushing: BTreeSet<u64>,
     /// Engines whose checkpoint failed, and when to retry.
@@ -101,6 +103,7 @@ impl Wanted {
 
     fn begin_checkpoint(&mut self, engine: u64) -> Option<Arc<LsmShared>> {
         let shared = self.begin(engine)?;
+        self.requested.remove(&engine);
         self.flushing.insert(engine);
         Some(shared)
     }
@@ -127,6 +130,10 @@ impl Wanted {
             if let Some(shared) = self.begin_checkpoint(engine) {
                 return Ok(shared);
             }
+        }
+        let requested = self.requested.difference(&self.flushing).find(|it| !self.failed.contains_key(it));
+        if let Some(shared) = requested.copied().and_then(|engine| self.begin_checkpoint(engine)) {
+            return Ok(shared);
         }
         let active_of = |shared: &LsmShared| shared.active.load(Ordering::Acquire);
         // Sum the active bytes of the engines that are not being checkpointed, instead of
@@ -349,6 +356,7 @@ impl Core {
         shared.closed.store(true, Ordering::Release);
         wanted.engines.remove(&shared.number);
         wanted.failed.remove(&shared.number);
+        wanted.requested.remove(&shared.number);
         wanted.compactions.retain(|(engine, _)| *engine != shared.number);
         wanted.later.retain(|(_, (engine, _))| *engine != shared.number);
         let gone = self.progress.wait_while(wanted, |wanted| {
@@ -413,6 +421,12 @@ impl Core {
     /// Requests a checkpoint on behalf of a writer that is waiting for space.
     pub(super) fn request_flush(&self) {
         lock(&self.wanted).flush = true;
+        self.work.notify_all();
+    }
+
+    /// Requests a checkpoint of an open engine.
+    pub(super) fn request_checkpoint(&self, engine: u64) {
+        lock(&self.wanted).requested.insert(engine);
         self.work.notify_all();
     }
 

@@ -62,7 +62,7 @@ impl BlobPointer {
 
 /// Whether a stored value is neither compressed nor a pointer.
 #[inline]
-pub(super) fn is_plain(stored: &[u8]) -> bool {
+fn is_plain(stored: &[u8]) -> bool {
     !stored.ends_with(SUFFIX)
 }
 

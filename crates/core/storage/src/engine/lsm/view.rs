@@ -10,7 +10,7 @@ use super::image::Tables;
 use super::merge::{Merge, of_buffers};
 use super::stored_value::BlobPointer;
 use super::{LsmShared, lock};
-use crate::engine::{EngineError, Keyspace, NeedsValue, Range, View, is_empty_range};
+use crate::engine::{EngineError, Keyspace, NeedsValue, PartialEntry, PartialRange, View, is_empty_range};
 use bytes::Bytes;
 use lsm_tree::SeqNo;
 use skein_model::Order;
@@ -69,7 +69,7 @@ impl View for LsmView {
         keyspace: Keyspace,
         (from, to): (Bound<&[u8]>, Bound<&[u8]>),
         needs_value: NeedsValue<'a>,
-    ) -> Range<'a> {
+    ) -> PartialRange<'a> {
         if is_empty_range(from, to) {
             return Box::new(std::iter::empty());
         }
@@ -88,11 +88,14 @@ impl View for LsmView {
         Box::new(all.filter_map(move |entry| match entry {
             Ok(entry) => {
                 let (key, stored) = (entry.key, entry.value?);
-                let value = match BlobPointer::decode(&stored).filter(|it| !needs_value(&key, &it.prefix)) {
-                    Some(pointer) => Ok(Bytes::copy_from_slice(&pointer.prefix)),
-                    None => self.shared.resolve(&self.blobs, keyspace, &key, stored).transpose()?,
-                };
-                Some(value.map(|value| (key, value)))
+                if let Some(pointer) =
+                    BlobPointer::decode(&stored).filter(|it| !needs_value(&key, it.value_prefix()))
+                {
+                    let value = Bytes::copy_from_slice(&pointer.prefix);
+                    return Some(Ok(PartialEntry { key, value, len: pointer.len as usize }));
+                }
+                let value = self.shared.resolve(&self.blobs, keyspace, &key, stored).transpose()?;
+                Some(value.map(|value| PartialEntry { key, len: value.len(), value }))
             }
             Err(e) => Some(Err(self.shared.read_error(keyspace, e))),
         }))

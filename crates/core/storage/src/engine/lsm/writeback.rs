@@ -12,6 +12,15 @@ use std::fs::File;
 /// The number of bytes that a background task writes between two syncs.
 pub(super) const SYNC_BYTES: usize = 512 << 10;
 
+impl LsmShared {
+    /// The current interval between syncs, in bytes. It is longer if writes are about to stall, so
+    /// that a disk with slow syncs can reach its bandwidth.
+    pub(super) fn sync_bytes(&self) -> usize {
+        let is_urgent = self.core.write_buffer_full() / 8 * 7 <= self.core.unflushed() || self.is_behind();
+        if is_urgent { 16 * SYNC_BYTES } else { SYNC_BYTES }
+    }
+}
+
 /// Syncs the output of one flush or compaction while it is being written.
 pub(super) struct Writeback {
     keyspace: Keyspace,
@@ -36,7 +45,7 @@ impl Writeback {
     /// Accounts for an entry of this size. Blocks if a sync is due.
     pub(super) fn add(&mut self, shared: &LsmShared, bytes: usize) -> std::io::Result<()> {
         self.unsynced += bytes;
-        if self.unsynced < SYNC_BYTES {
+        if self.unsynced < SYNC_BYTES || self.unsynced < shared.sync_bytes() {
             return Ok(());
         }
         self.unsynced = 0;

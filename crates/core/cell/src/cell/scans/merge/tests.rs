@@ -6,6 +6,9 @@ use skein_model::{ContentType, TxClock, Value};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+/// The size from which [`Fixed`] defers a row.
+const DEFERRED_FROM: usize = 2 << 20;
+
 /// An in-memory source of one cohort's rows. Returns at most `step` rows at a time, and fails one
 /// in every `fails` chunk requests.
 #[derive(Clone)]
@@ -51,7 +54,15 @@ impl RowSource for Fixed {
                 .rows
                 .partition_point(|row| row.key < from.key || (row.key == from.key && from.time < row.time));
             let end = it.rows.len().min(at + it.step.min(budget.rows));
-            let next = it.rows.get(end).map(|row| ScanPosition { key: row.key.clone(), time: row.time });
+            let is_large = it.rows.get(at).is_some_and(|row| DEFERRED_FROM <= row_bytes(row));
+            let end = if is_large && !from.is_within_row() { at } else { end };
+            let next = it.rows.get(end).map(|row| {
+                let is_within_row = end == at || it.rows[end - 1].key == row.key;
+                ScanPosition {
+                    key: row.key.clone(),
+                    time: if is_within_row { row.time } else { TxClock::MAX },
+                }
+            });
             Ok((it.rows[at..end].to_vec(), next))
         })
     }
@@ -141,6 +152,20 @@ async fn large_values_count_from_when_they_are_read_until_they_are_dropped() {
     drop(second);
     assert_eq!(all(&mut merge, 1).await.len(), 10);
     assert_eq!(budget.used(), 0);
+}
+
+#[tokio::test]
+async fn a_deferred_value_is_read_only_when_it_is_next() {
+    let value = Value { content_type: ContentType::Json, bytes: vec![b'1'; DEFERRED_FROM].into() };
+    let large = |key: String| ScanRow { value: Some(value.clone()), ..row(&key, 1) };
+    let cohort = |at| Fixed { step: 1, ..Fixed::of((0..3).map(|n| large(format!("{n}{at}"))).collect()) };
+    let (budget, meter) = (MemoryBudget::new(usize::MAX), MemoryMeter::default());
+    meter.set_permit(budget.try_reserve(0).unwrap());
+    let mut merge = metered((0..10).map(cohort).collect(), &meter);
+    for key in 0..30 {
+        let rows = merge.next(ChunkBudget { rows: 1, bytes: 64 << 10 }).await.unwrap();
+        assert_eq!((&rows[0].key[..], budget.used()), (format!("{key:02}").as_bytes(), DEFERRED_FROM));
+    }
 }
 
 proptest! {

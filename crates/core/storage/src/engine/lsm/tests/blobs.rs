@@ -63,7 +63,7 @@ fn neither_compaction_nor_a_move_to_history_copies_a_value() {
     let before = files(dir.path());
     (0..ROWS).for_each(|row| write(&engine, moving(&engine, row)));
     assert_rows(&*engine.view().unwrap(), Past, 0..ROWS);
-    engine.collect_blobs().unwrap();
+    engine.collect_blobs(&|_| true).unwrap();
     [Head, Past].into_iter().for_each(|keyspace| engine.compact(keyspace).unwrap());
     assert!(engine.stats().total_disk_bytes() < ROWS * VALUE_BYTES * 12 / 10);
     drop(engine);
@@ -77,13 +77,13 @@ fn garbage_is_freed_without_a_compaction_once_no_view_needs_it() {
     let engine = filled(dir.path());
     let view = engine.view().unwrap();
     drop_below(&engine, ROWS / 2);
-    engine.collect_blobs().unwrap();
+    engine.collect_blobs(&|_| true).unwrap();
     assert!(engine.stats().blob_bytes < ROWS * VALUE_BYTES * 6 / 10);
     assert_rows(&*engine.view().unwrap(), Head, ROWS / 2..ROWS);
     assert_eq!(engine.get(Head, &key(0)).unwrap(), None);
     assert_eq!(engine.verify().unwrap().damaged, []);
     drop_below(&engine, ROWS);
-    engine.collect_blobs().unwrap();
+    engine.collect_blobs(&|_| true).unwrap();
     assert_rows(&*view, Head, 0..ROWS);
     drop(view);
     assert!(files(dir.path()).is_empty());
@@ -95,15 +95,15 @@ fn the_last_values_of_a_file_return_to_the_tables_and_a_delayed_write_loses_noth
     let engine = filled(dir.path());
     let delayed = moving(&engine, ROWS - 1);
     drop_below(&engine, ROWS - 10);
-    engine.collect_blobs().unwrap();
+    engine.collect_blobs(&|_| true).unwrap();
     assert!(matches!(engine.peek(&key(ROWS - 2)).unwrap(), Some(Peeked::Value(_))));
     engine.compact(Head).unwrap();
     // Only the delayed batch points to the file now.
-    assert_eq!(engine.collect_blobs().unwrap(), 10 * VALUE_BYTES);
+    assert_eq!(engine.collect_blobs(&|_| true).unwrap(), 10 * VALUE_BYTES);
     write(&engine, delayed);
-    engine.collect_blobs().unwrap();
+    engine.collect_blobs(&|_| true).unwrap();
     engine.compact(Past).unwrap();
-    engine.collect_blobs().unwrap();
+    engine.collect_blobs(&|_| true).unwrap();
     assert!(files(dir.path()).is_empty());
     assert_rows(&*engine.view().unwrap(), Head, ROWS - 10..ROWS - 1);
     assert_rows(&*engine.view().unwrap(), Past, ROWS - 1..ROWS);
@@ -123,7 +123,7 @@ fn values_that_move_during_collections_survive() {
             }
         });
         while !writer.is_finished() {
-            engine.collect_blobs().unwrap();
+            engine.collect_blobs(&|_| true).unwrap();
         }
     });
     assert_rows(&*engine.view().unwrap(), Past, 0..60);
@@ -136,7 +136,7 @@ fn a_crash_during_a_rewrite_leaves_the_newest_complete_generation() {
     let old = files(dir.path()).remove(0);
     let content = std::fs::read(&old).unwrap();
     drop_below(&engine, 7);
-    engine.collect_blobs().unwrap();
+    engine.collect_blobs(&|_| true).unwrap();
     drop(engine);
     let new = files(dir.path());
     std::fs::write(&old, &content).unwrap();
@@ -158,7 +158,7 @@ fn a_flush_that_cannot_write_its_manifest_leaves_no_blob_file() {
     engine.checkpoint().unwrap_err();
     assert_eq!(files(dir.path()).len(), 1);
     std::fs::remove_dir(&blocker).unwrap();
-    engine.collect_blobs().unwrap();
+    engine.collect_blobs(&|_| true).unwrap();
     assert_rows(&*engine.view().unwrap(), Head, 0..2 * ROWS);
 }
 
@@ -201,4 +201,28 @@ fn damage_to_a_blob_file_is_never_read_as_a_value_or_as_a_missing_row() {
     assert_detected("truncated");
     std::fs::remove_file(&path).unwrap();
     assert_detected("removed");
+}
+
+#[test]
+fn a_long_lived_view_does_not_make_a_collection_duplicate_the_store() {
+    let dir = tempfile::tempdir().unwrap();
+    let engine = filled(dir.path());
+    for file in 1..6 {
+        let mut batch = WriteBatch::new();
+        (0..ROWS).for_each(|row| batch.push(Head, key(file * ROWS + row), value(row)));
+        write(&engine, batch);
+        engine.checkpoint().unwrap();
+    }
+    let view = engine.view().unwrap();
+    drop_below(&engine, 1);
+    for _ in 0..2 {
+        assert_eq!(engine.collect_blobs(&|_| true).unwrap(), 4 * VALUE_BYTES);
+        assert_eq!(files(dir.path()).len(), 8);
+    }
+    drop(view);
+    assert_eq!(engine.collect_blobs(&|_| true).unwrap(), 0);
+    assert_eq!(files(dir.path()).len(), 6);
+    // The removed records are damage if the rule does not account for them.
+    drop_below(&engine, 0);
+    assert_eq!(engine.verify().unwrap().damaged.len(), 1);
 }

@@ -122,7 +122,7 @@ proptest! {
                 Step::Compact(keyspace) => disk.compact(keyspace).unwrap(),
                 Step::CollectBlobs => {
                     half_flushed = false;
-                    disk.collect_blobs().unwrap();
+                    disk.collect_blobs(&|_| true).unwrap();
                     prop_assert_eq!(disk.checkpoint().unwrap(), memory.checkpoint().unwrap());
                 }
                 Step::View => views.push((disk.view().unwrap(), memory.view().unwrap())),

@@ -11,8 +11,9 @@ use serde::{Deserialize, Serialize};
 use skein_model::limits::VALUE_BYTES_MAX;
 use skein_model::{TxClock, Value, VersionInfo};
 use skein_storage::rows::{ScanRow, VersionHeader, put_header};
+use std::borrow::Borrow;
 use std::io;
-use xxhash_rust::xxh3::xxh3_64;
+use xxhash_rust::xxh3::{Xxh3Default, xxh3_64};
 
 /// The target block size in bytes, before compression.
 const BLOCK_BYTES: usize = 128 << 10;
@@ -33,11 +34,8 @@ pub struct Digest {
 impl Digest {
     /// The digest of these versions.
     pub fn of(rows: &[ScanRow]) -> Digest {
-        let (mut digest, mut out) = (Digest::default(), BytesMut::new());
-        for row in rows {
-            out.clear();
-            digest += put(&mut out, row);
-        }
+        let (mut digest, mut head) = (Digest::default(), BytesMut::new());
+        rows.iter().for_each(|row| digest += digest_of(row, &mut head));
         digest
     }
 }
@@ -50,30 +48,52 @@ impl std::ops::AddAssign for Digest {
     }
 }
 
-fn put(out: &mut BytesMut, row: &ScanRow) -> Digest {
-    let (start, value) = (out.len(), row.value.as_ref().map_or(&[][..], |value| &value.bytes));
-    out.put_u16_le(row.key.len() as u16);
-    out.put_u32_le(value.len() as u32);
-    out.put_u64_le(row.time.0);
-    put_header(out, row.value.as_ref(), &row.info);
-    out.put_slice(&row.key);
-    out.put_slice(value);
-    if let Some(ttl) = row.info.ttl.filter(|ttl| ttl.sliding && *ttl != ttl.restarted()) {
-        // Exclude the deadline of a sliding TTL. Reads advance it, so it may differ between two
-        // backups of the same version.
-        let info = VersionInfo { ttl: Some(ttl.restarted()), ..row.info };
-        return put(&mut BytesMut::new(), &ScanRow { info, ..row.clone() });
-    }
-    Digest { versions: 1, bytes: (out.len() - start) as u64, hash: xxh3_64(&out[start..]) }
+fn value_of(row: &ScanRow) -> &[u8] {
+    row.value.as_ref().map_or(&[], |value| &value.bytes)
 }
 
-/// Encodes versions as blocks. Fails only if memory allocation fails.
-pub fn encode(rows: &[ScanRow]) -> io::Result<(Vec<Bytes>, Digest)> {
-    let (mut blocks, mut digest, mut out) = (Vec::new(), Digest::default(), BytesMut::new());
+/// Encodes everything that precedes the value.
+fn put_head(out: &mut BytesMut, row: &ScanRow, info: &VersionInfo) {
+    out.put_u16_le(row.key.len() as u16);
+    out.put_u32_le(value_of(row).len() as u32);
+    out.put_u64_le(row.time.0);
+    put_header(out, row.value.as_ref(), info);
+    out.put_slice(&row.key);
+}
+
+fn digest_of(row: &ScanRow, scratch: &mut BytesMut) -> Digest {
+    // Exclude the deadline of a sliding TTL. Reads advance it, so it may differ between two backups
+    // of the same version.
+    let ttl = row.info.ttl.map(|ttl| if ttl.sliding { ttl.restarted() } else { ttl });
+    scratch.clear();
+    put_head(scratch, row, &VersionInfo { ttl, ..row.info });
+    let value = value_of(row);
+    let bytes = (scratch.len() + value.len()) as u64;
+    let hash = if value.len() < BLOCK_BYTES {
+        scratch.put_slice(value);
+        xxh3_64(scratch)
+    } else {
+        let mut hasher = Xxh3Default::new();
+        hasher.update(scratch);
+        hasher.update(value);
+        hasher.digest()
+    };
+    Digest { versions: 1, bytes, hash }
+}
+
+/// Encodes versions as blocks. Fails only if memory allocation fails. Owned versions are freed
+/// before their block is compressed.
+pub fn encode(rows: impl IntoIterator<Item: Borrow<ScanRow>>) -> io::Result<(Vec<Bytes>, Digest)> {
+    let (mut blocks, mut digest, mut rows) = (Vec::new(), Digest::default(), rows.into_iter().peekable());
+    let (mut out, mut scratch) = (BytesMut::new(), BytesMut::new());
     let mut compressor = zstd::bulk::Compressor::new(1)?;
-    for (position, row) in rows.iter().enumerate() {
-        digest += put(&mut out, row);
-        if BLOCK_BYTES <= out.len() || position + 1 == rows.len() {
+    while let Some(version) = rows.next() {
+        let row = version.borrow();
+        digest += digest_of(row, &mut scratch);
+        put_head(&mut out, row, &row.info);
+        out.put_slice(value_of(row));
+        drop(version);
+        if BLOCK_BYTES <= out.len() || rows.peek().is_none() {
             blocks.push(compressor.compress(&out)?.into());
             out.clear();
         }

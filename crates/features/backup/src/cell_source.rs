@@ -187,6 +187,17 @@ impl CellSource {
                 page.next = Some((Bytes::copy_from_slice(&first.key), time));
                 break;
             }
+            if let Some(ScanRow { key, time, value: Some(value), .. }) = rows.last()
+                && PAGE_BYTES <= value.bytes.len() as u64
+            {
+                // End the page without reading ahead, because the next value may be as large.
+                page.next = Some(match window.pick != Pick::Latest && window.since < *time {
+                    true => (Bytes::copy_from_slice(key), time.prev()),
+                    false => ([key, &[0][..]].concat().into(), TxClock::MAX),
+                });
+                self.yield_to_writers(add_to(&mut page, rows).await?, urgent).await;
+                break;
+            }
             let (added, more) = join(add_to(&mut page, rows), scan.next(usize::MAX, CHUNK_BYTES)).await;
             self.yield_to_writers(added?, urgent).await;
             rows = more?;
@@ -252,7 +263,7 @@ fn scan_of(table: TableId, window: Window, key: Bytes) -> ScanRequest {
 async fn add_to(page: &mut Page, rows: Vec<ScanRow>) -> Result<usize, RequestError> {
     page.last_key = rows.last().map(|row| Bytes::copy_from_slice(&row.key)).unwrap_or_default();
     let encoded =
-        skein_storage::blocking(move || block::encode(&rows)).await.map_err(std::io::Error::from).flatten();
+        skein_storage::blocking(move || block::encode(rows)).await.map_err(std::io::Error::from).flatten();
     let (blocks, digest) =
         encoded.map_err(|error| RequestError::overloaded(format!("cannot compress rows: {error}")))?;
     page.blocks.extend(blocks);

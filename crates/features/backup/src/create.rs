@@ -432,7 +432,9 @@ impl Runs<'_> {
             tables.len() - 1
         });
         while let Some(from) = self.state.tables[at].next.clone() {
-            // The cell reads the next page while the previous one is written to the target.
+            // The cell reads the next page while the previous one is written to the target, unless
+            // that one holds a very large value.
+            self.close_from(2 * RUN_BYTES).await?;
             let request = Request::Rows { table, window, from, urgent: self.state.kind == Kind::Archive };
             let (page, closed) = join(job.ask(request), self.close_from(RUN_BYTES)).await;
             let Response::Rows(Page { blocks, digest, last_key, next }) = closed.and(page)? else {

@@ -59,15 +59,23 @@ impl Framing {
 
     /// Appends a frame to `out`, which holds the file contents so far.
     pub(crate) fn put(&self, out: &mut Vec<u8>, payload: &[u8]) {
-        let (offset, mut payload) = (out.len() as u64, payload.to_vec());
+        let start = out.len();
+        out.reserve(HEADER_BYTES + payload.len() + AES_256_GCM.tag_len());
+        out.put_bytes(0, HEADER_BYTES);
+        out.put_slice(payload);
         if let Some(cipher) = &self.cipher {
-            cipher
-                .seal_in_place_append_tag(nonce(offset), Aad::empty(), &mut payload)
+            let tag = cipher
+                .seal_in_place_separate_tag(
+                    nonce(start as u64),
+                    Aad::empty(),
+                    &mut out[start + HEADER_BYTES..],
+                )
                 .expect("a frame is far below 64 GiB");
+            out.put_slice(tag.as_ref());
         }
-        out.put_u32_le(payload.len() as u32);
-        out.put_u64_le(self.checksum(offset, &payload));
-        out.put_slice(&payload);
+        let (mut header, payload) = out[start..].split_at_mut(HEADER_BYTES);
+        header.put_u32_le(payload.len() as u32);
+        header.put_u64_le(self.checksum(start as u64, payload));
     }
 
     /// The number of bytes needed to proceed: the length of the whole frame at the start of

@@ -200,11 +200,14 @@ impl TableReader {
             if self.range.end.as_ref().zip(self.last.as_ref()).is_some_and(|(end, (last, _))| end <= last) {
                 return Ok(None);
             }
-            let ahead = FETCHED_BYTES / self.layers.len().max(1);
+            let (layers, ahead) = (self.layers.len(), FETCHED_BYTES / self.layers.len().max(1));
             for (reader, versions) in &mut self.layers {
                 while versions.is_empty()
                     && let Some(mut block) = reader.next(ahead).await?
                 {
+                    if 1 < layers {
+                        reader.release_large_value(&mut block, ahead);
+                    }
                     block.retain(|version| version.time <= self.at);
                     *versions = block.into();
                 }
@@ -215,7 +218,10 @@ impl TableReader {
             let known = self.layers.iter().filter_map(|(_, versions)| versions.back()).map(place).min();
             let Some((key, time)) = known.map(|(key, time)| (key.clone(), time)) else { return Ok(None) };
             let mut rows = Vec::new();
-            for (_, versions) in &mut self.layers {
+            for (reader, versions) in &mut self.layers {
+                if let Some(last) = versions.back_mut().filter(|last| place(last) <= (&key, time)) {
+                    reader.reload(last).await?;
+                }
                 rows.extend(versions.drain(..versions.partition_point(|it| place(it) <= (&key, time))));
             }
             // If there are several copies of a version, the one with the latest TTL extension wins.
@@ -245,6 +251,10 @@ pub(crate) struct TableBackupReader {
     segments: VecDeque<Segment>,
     /// The prefetched start of the first segment.
     fetched: Bytes,
+    /// The run file and byte range of the last block.
+    last_frame: (usize, std::ops::Range<u64>),
+    /// The key and timestamp of the version in that block whose value was released.
+    released: Option<(Bytes, TxClock)>,
     digest: Digest,
     /// The expected final digest, or `None` if segments were skipped.
     expected: Option<Digest>,
@@ -266,9 +276,41 @@ impl TableBackupReader {
             attempts: backup.attempts.clone(),
             segments,
             fetched: Bytes::new(),
+            last_frame: (0, 0..0),
+            released: None,
             digest: Digest::default(),
             expected,
         }
+    }
+
+    /// Frees the last value of the block that was just read, if it is large and exceeds
+    /// `bytes_max`. Otherwise, a merge could hold one such value for each backup in a chain.
+    fn release_large_value(&mut self, block: &mut [ScanRow], bytes_max: usize) {
+        let Some(ScanRow { key, time, value: Some(value), .. }) = block.last_mut() else { return };
+        if value.bytes.len() <= bytes_max.max(256 << 10) {
+            return;
+        }
+        (self.released, value.bytes) = (Some((Bytes::copy_from_slice(key), *time)), Bytes::new());
+        // The versions of a block share one allocation.
+        for row in block {
+            row.key = Bytes::copy_from_slice(&row.key);
+            row.value.iter_mut().for_each(|value| value.bytes = Bytes::copy_from_slice(&value.bytes));
+        }
+    }
+
+    /// Reads the value of this version again, if it was released.
+    async fn reload(&mut self, row: &mut ScanRow) -> Result<(), BackupError> {
+        if self.released.take_if(|(key, time)| *key == row.key && *time == row.time).is_some() {
+            let (run, range) = &self.last_frame;
+            let framing = self.repository.run(self.attempts.number_of(*run, self.id.number), *run);
+            let frame =
+                patiently(PATIENCE, || self.repository.get_range(&framing.file, range.clone())).await?;
+            let last = decode_frame(&framing, range.start, frame)?.pop().filter(|it| it.key == row.key);
+            row.value = last
+                .ok_or_else(|| BackupError::damaged(&framing.file, "it changed while it was read"))?
+                .value;
+        }
+        Ok(())
     }
 
     /// Returns the versions in the next block, reading ahead by up to `ahead` bytes.
@@ -298,15 +340,24 @@ impl TableBackupReader {
         }
         let (offset, frame) = (left.start, self.fetched.split_to(Framing::length(&self.fetched)));
         left.start += frame.len() as u64;
+        (self.last_frame, self.released) = ((*run, offset..left.start), None);
+        if ahead < frame.len() {
+            // The bytes that were read ahead must not keep the frame in memory.
+            self.fetched = Bytes::copy_from_slice(&self.fetched);
+        }
         if left.is_empty() {
             self.segments.pop_front();
         }
-        let malformed =
-            || BackupError::damaged(&framing.file, format!("the block at byte {offset} is malformed"));
-        let rows = block::decode(&framing.open(offset, frame)?).ok_or_else(malformed)?;
+        let rows = decode_frame(&framing, offset, frame)?;
         self.digest += Digest::of(&rows);
         // Yield, so that backup verification does not starve the server's other tasks.
         tokio::task::yield_now().await;
         Ok(Some(rows))
     }
+}
+
+fn decode_frame(framing: &Framing, offset: u64, frame: Bytes) -> Result<Vec<ScanRow>, BackupError> {
+    let malformed =
+        || BackupError::damaged(&framing.file, format!("the block at byte {offset} is malformed"));
+    block::decode(&framing.open(offset, frame)?).ok_or_else(malformed)
 }

@@ -52,3 +52,28 @@ fn imports_index_builds_uploads_and_backups_stay_within_the_budget() {
     back_up(&peer, &[&manual]);
     check("the backup");
 }
+
+#[test]
+#[ignore = "takes ten seconds or more; .ci/run includes it"]
+fn the_largest_unchunked_values_stay_within_the_budget_and_survive_a_chain_of_backups() {
+    let ground = Ground::new();
+    let [dir, target] = ["db", "backups"].map(|name| path(&ground, name));
+    let peer = solo(&dir, &["--memory", "128MiB", "--request-timeout", "60s"]);
+    peer.command(&["table", "create", "t"]);
+    let (server, random) = (&peer.server, noise(1, 16 << 20));
+    for round in 0..2 {
+        std::thread::scope(|scope| {
+            for key in ["/t/a", "/t/b", "/t/c"] {
+                let (http, value) = (&server.http, &random[round..]);
+                let put = move || ask(http, "PUT", key, &[("Content-Type", "a/b")], value);
+                scope.spawn(move || within(|| (put().status == 200).then_some(())));
+            }
+        });
+        back_up(&peer, &[&target]);
+    }
+    let peak = server.peak_bytes() - server.program_bytes().saturating_sub(PROGRAM_BYTES);
+    assert!(peak <= 128 * MIB * 11 / 10, "the peak is {} MiB", peak / MIB);
+    // Verification compares the merged chain with this full backup.
+    back_up(&peer, &[&target, "--full"]);
+    ends(0, &["backup", "verify", "--read", &target]);
+}

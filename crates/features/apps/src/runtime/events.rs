@@ -130,6 +130,7 @@ impl Apps {
 
     async fn handle_one(&self, key: EventKey, written: TxClock) -> Handled {
         let (mut carried, mut conflicts) = (Carried::default(), 0);
+        carried.lease = self.await_busy_pool(key.queue).await;
         while conflicts < CONFLICTS_MAX {
             match self.attempt_event(key, written, &mut carried).await {
                 Ok(handled) => return handled,
@@ -146,6 +147,26 @@ impl Apps {
             }
         }
         Handled::Later(later(self.now(), RETRY.start))
+    }
+
+    /// Waits for a worker if the app's built-in workers have a backlog. An event is not kept in
+    /// memory while it waits, so reading the event first would mean reading it twice.
+    ///
+    /// Workflows are excluded, because they may need another version's worker, or none.
+    async fn await_busy_pool(&self, queue: QueueId) -> Option<Lease> {
+        let app = {
+            let state = self.state();
+            let (app, name) = state.apps.owner(queue)?;
+            if app.version.code.is_none() || app.version.manifest.handlers.get(name)?.is_workflow {
+                return None;
+            }
+            app.clone()
+        };
+        let pool = self.pool(&app.name, Some(&app.version));
+        if pool.workers() == 0 || !pool.is_wanted() {
+            return None;
+        }
+        self.await_worker(&app, &pool).await?.ok()
     }
 
     async fn read_event(&self, key: EventKey, written: TxClock) -> Result<Option<StoredEvent>, AppError> {
@@ -260,6 +281,7 @@ impl Apps {
             return Ok(Handled::Later(not_before));
         }
         if self.is_obsolete(&owner, &mut stored.event).await? {
+            drop(held);
             self.commit(vec![stored.deletion()], None, step_deadline()).await?.map_err(|_| Stop::Again)?;
             return Ok(Handled::Gone);
         }

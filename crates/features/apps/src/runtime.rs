@@ -5,6 +5,7 @@ mod ages;
 mod attempt;
 mod calls;
 mod dead;
+mod deletions;
 mod dispatcher;
 mod draft;
 mod events;
@@ -57,6 +58,7 @@ struct Runtime {
     pending_attempts: PendingAttempts,
     borrowed_workers: peers::BorrowedWorkers,
     lanes: calls::Lanes,
+    deletions: deletions::PendingDeletions,
     watchers: runs::RunWatchers,
     stats: stats::Stats,
     stopping: watch::Sender<bool>,
@@ -89,6 +91,7 @@ impl Apps {
             pending_attempts,
             borrowed_workers,
             lanes,
+            deletions: deletions::PendingDeletions::default(),
             watchers,
             stats,
             stopping,

@@ -597,8 +597,16 @@ impl Apps {
                 stored.deletion()
             },
         );
+        let shared = match ops.len() == 1 && matches!(event_outcome, EventOutcome::Complete(_)) {
+            true => self.commit_deletion(stored.key.hash, stored.deletion(), author).await?,
+            false => None,
+        };
         let deadline = step_deadline() + COMMIT_TIME_PER_ROW * ops.len() as u32;
-        match (self.commit(ops, author, deadline).await?, &event.place) {
+        let committed = match shared {
+            Some(time) => Ok(time),
+            None => self.commit(ops, author, deadline).await?,
+        };
+        match (committed, &event.place) {
             (Ok(time), place) => {
                 place.iter().for_each(|place| self.0.watchers.notify(place.run));
                 (stored.time, stored.event) = (time, event);

@@ -62,6 +62,12 @@ impl RequestBody {
     }
 }
 
+/// Copies a small HTTP/2 frame, which would otherwise keep a whole read buffer allocated.
+fn detach(data: Bytes) -> Bytes {
+    const COPIED_BYTES_MAX: usize = 8 << 10;
+    if data.len() <= COPIED_BYTES_MAX { Bytes::copy_from_slice(&data) } else { data }
+}
+
 fn poll_decoded(
     (compressed, slot): &mut (RequestBody, Option<Decoder>),
     cx: &mut Context<'_>,
@@ -106,6 +112,7 @@ impl http_body::Body for RequestBody {
             RequestBody::Http2(body) => Poll::Ready(match ready!(Pin::new(&mut *body).poll_frame(cx)) {
                 // hyper reports a reset with `NO_ERROR` as the end, although the body is truncated.
                 None if !body.is_end_stream() => Some(Err(BodyError::from("the stream was reset"))),
+                Some(Ok(frame)) => Some(Ok(frame.map_data(detach))),
                 frame => frame.map(|frame| frame.map_err(BodyError::from)),
             }),
             RequestBody::Compressed(body) => poll_decoded(body, cx),
@@ -339,6 +346,14 @@ mod tests {
 
     fn config(memory: &MemoryBudget) -> RequestConfig<'_> {
         RequestConfig { memory, body_timeout: Duration::from_secs(15) }
+    }
+
+    #[test]
+    fn a_small_frame_releases_its_read_buffer() {
+        let buffer = Bytes::from(vec![b'1'; 16 << 10]);
+        let data = detach(buffer.slice(..1));
+        assert_ne!(data.as_ptr(), buffer.as_ptr());
+        assert_eq!(data, "1");
     }
 
     /// A body in pieces, without a declared length.

@@ -29,6 +29,8 @@ pub(super) struct PathGuard {
     is_huffman: bool,
     /// The length of the incomplete Huffman code, and its rank among those of that length.
     code: (usize, u8),
+    /// The number of representations since the caller last reset this count.
+    pub(super) fields: usize,
 }
 
 impl PathGuard {
@@ -56,6 +58,7 @@ impl PathGuard {
                     0x20.. => (0x1F, false),
                     _ => (0x0F, true),
                 };
+                self.fields += 1;
                 let index = self.integer(*byte, mask);
                 (self.is_length, self.is_path) = (false, matches!(index, 4 | 5));
                 self.strings = if is_literal { 1 + u8::from(index == 0) } else { 0 };

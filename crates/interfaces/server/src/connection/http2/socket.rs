@@ -35,6 +35,11 @@ const TURN_BYTES_MAX: usize = 64 << 10;
 const OUTPUT_BYTES_MAX: usize = 64 << 10;
 /// A larger output buffer is charged as growth.
 const OUTPUT_BYTES_FREE: usize = 8 << 10;
+/// The maximum number of trailers. hyper keeps them until their stream ends, without a charge, and
+/// one byte can encode a whole field.
+const TRAILERS_MAX: usize = 8;
+/// The maximum encoded size of a request's trailers.
+const TRAILER_BYTES_MAX: usize = 512;
 
 /// Follows the frame boundaries in the input.
 struct FrameScanner {
@@ -47,6 +52,9 @@ struct FrameScanner {
     head_bytes: usize,
     /// Whether more frames of the header block or preface follow the current frame.
     head_continues: bool,
+    /// The highest stream ID so far. A header block that opens no stream contains trailers.
+    last_stream: u32,
+    is_trailers: bool,
     paths: PathGuard,
     /// The length of the padding of the current frame.
     padding: usize,
@@ -70,6 +78,9 @@ impl FrameScanner {
             }
             let count = input.len().min(self.skip_bytes);
             self.scan_payload(&mut input[..count]);
+            if self.is_trailers && (TRAILERS_MAX < self.paths.fields || TRAILER_BYTES_MAX < self.head_bytes) {
+                return Err(io::Error::other("the trailers are too large"));
+            }
             input = &mut input[count..];
             self.skip_bytes -= count;
             if self.skip_bytes == 0 && !self.head_continues {
@@ -96,6 +107,13 @@ impl FrameScanner {
         let [high, middle, low, kind, flags, ..] = self.header;
         self.skip_bytes = u32::from_be_bytes([0, high, middle, low]) as usize;
         (self.header_bytes, self.head_continues, self.padding) = (0, false, 0);
+        if kind == HEADERS {
+            let [.., a, b, c, d] = self.header;
+            let stream = u32::from_be_bytes([a & 0x7F, b, c, d]);
+            self.is_trailers = stream <= self.last_stream;
+            self.last_stream = self.last_stream.max(stream);
+            self.paths.fields = 0;
+        }
         match kind {
             DATA | WINDOW_UPDATE => {}
             HEADERS | CONTINUATION => {
@@ -137,6 +155,8 @@ impl<S: ByteStream> Socket<S> {
             head_ticks: Some(0),
             head_bytes: 0,
             head_continues: true,
+            last_stream: 0,
+            is_trailers: false,
             paths: PathGuard::default(),
             padding: 0,
             period_start: Instant::now(),

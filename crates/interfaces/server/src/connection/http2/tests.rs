@@ -147,6 +147,19 @@ async fn oversized_header_lists_do_not_reach_the_handler() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn large_trailers_close_the_connection() {
+    // One field with a value of 639 bytes.
+    let long = [&b"\x00\x01x\x7F\x80\x04"[..], &[b'a'; 639][..]].concat();
+    for (block, is_served) in [(vec![0x90_u8; 8], true), (vec![0x90; 9], false), (long, false)] {
+        let mut client = Client::connect(&[]).await;
+        client.post(END_HEADERS, 1).await;
+        client.send(HEADERS, END_STREAM, 1, &block[..1]).await;
+        client.send(CONTINUATION, END_HEADERS, 1, &block[1..]).await;
+        assert_eq!(client.receives(DATA).await, is_served);
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn an_incomplete_header_block_times_out() {
     let mut client = Client::connect(&[]).await;
     client.post(END_STREAM, 1).await;

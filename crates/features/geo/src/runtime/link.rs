@@ -23,6 +23,9 @@ pub(super) const AHEAD_MAX: Duration = Duration::from_secs(10);
 const ROUND_MIN: Duration = Duration::from_millis(20);
 /// The approximate time that a link spends on one task before switching to the others.
 pub(super) const TURN: Duration = Duration::from_secs(1);
+/// Replaces [`TURN`] while a link has nothing to do but catch up. Each turn starts with a fetch
+/// during which nothing is applied, so longer turns leave the target idle less often.
+const CATCH_UP_TURN: Duration = Duration::from_secs(3);
 /// The retry delay after a failure.
 const RETRY: Duration = Duration::from_millis(500);
 /// The bounds of the request timeout, which grows on a slow network.
@@ -41,6 +44,8 @@ pub(super) struct GeoLink<'a> {
 struct LinkMemory {
     /// Whether the last round left work to do.
     is_busy: bool,
+    /// Whether the last round found no full sync to run. The next pull resets this flag.
+    only_pulls: bool,
     /// The positions of the ranges that were found to need a full sync while an interval was being
     /// applied.
     beyond_retention: BTreeSet<usize>,
@@ -51,6 +56,12 @@ impl Geo {
     pub(super) fn latest_origin(&self) -> TxClock {
         TxClock(self.wall().0.saturating_add(AHEAD_MAX.as_micros() as u64))
     }
+}
+
+/// Whether a turn that has lasted for `elapsed` includes another response after `changes`.
+fn continues_turn(changes: &SiteChanges, elapsed: Duration, only_pulls: bool) -> bool {
+    let turn = if only_pulls && changes.too_old.is_empty() { CATCH_UP_TURN } else { TURN };
+    changes.more && elapsed < turn
 }
 
 impl GeoLink<'_> {
@@ -130,6 +141,7 @@ impl GeoLink<'_> {
             group.ranges.iter().zip(&state.marks).enumerate().filter(|(_, it)| is_due(*it)).map(|(at, _)| at),
         );
         self.check_clock(&state)?;
+        memory.only_pulls = full_syncs.is_empty();
         // Defer errors, so that a blocked full sync does not delay the others.
         let mut synced = Ok(());
         for position in full_syncs {
@@ -248,11 +260,12 @@ impl GeoLink<'_> {
         waits: bool,
         memory: &mut LinkMemory,
     ) -> Result<(SourceState, BTreeSet<usize>), GeoError> {
+        let only_pulls = std::mem::take(&mut memory.only_pulls);
         let mut progress: SiteProgress = self.cell.progress_row(group, ProgressKey::Site(site), None).await?;
         let (mut state, mut changes) = self
             .fetch(group, (site, progress.seen().last_write), self.after(group, &progress), until, waits)
             .await?;
-        let turn_ends = Instant::now() + TURN;
+        let began = Instant::now();
         loop {
             if state.is_rolled_back {
                 return Ok((state, BTreeSet::new()));
@@ -268,8 +281,9 @@ impl GeoLink<'_> {
             let times = changes.intervals.iter().flat_map(|it| &it.rows).map(|row| row.origin.time);
             let last_write = times.fold(progress.seen().last_write, TxClock::max);
             let limits = changes.limits.clone();
+            let is_current = self.cell.group(&group.name).is_ok_and(|it| *it == *group);
             // Prefetch the next response while this one is being applied.
-            let next = (changes.more && Instant::now() < turn_ends)
+            let next = continues_turn(&changes, began.elapsed(), only_pulls && is_current)
                 .then(|| self.fetch(group, (site, last_write), after, until, false));
             match join(self.apply(group, site, &state, &mut progress, changes), OptionFuture::from(next))
                 .await
@@ -402,5 +416,23 @@ impl GeoLink<'_> {
         if !pause.is_zero() {
             sleep(pause).await;
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_turn_is_extended_only_for_a_backlog_without_other_work() {
+        let changes =
+            |more, too_old| SiteChanges { intervals: Vec::new(), limits: Vec::new(), too_old, more };
+        let backlog = changes(true, Vec::new());
+        assert!(continues_turn(&backlog, Duration::ZERO, false));
+        assert!(continues_turn(&backlog, TURN, true));
+        assert!(!continues_turn(&backlog, TURN, false));
+        assert!(!continues_turn(&backlog, CATCH_UP_TURN, true));
+        assert!(!continues_turn(&changes(true, vec![0]), TURN, true));
+        assert!(!continues_turn(&changes(false, Vec::new()), Duration::ZERO, true));
     }
 }

@@ -210,6 +210,11 @@ pub trait Engine: Send + Sync + 'static {
         Ok(self.get(Keyspace::Head, key)?.map(Peeked::Value))
     }
 
+    /// Like [`Engine::peek`], with a hint that a write is about to look up the same key again.
+    fn peek_before_write(&self, key: &[u8]) -> Result<Option<Peeked>, EngineError> {
+        self.peek(key)
+    }
+
     /// Whether a short range read through a view currently costs about as much as a few point
     /// lookups. This is true if the read would not wait for a lock held across a disk sync, and
     /// would have few entries to sort or skip.

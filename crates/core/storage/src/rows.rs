@@ -261,13 +261,19 @@ impl Rows {
     /// A tombstone is reported until compaction drops it, which may be long after the horizon has
     /// passed it.
     pub fn latest(&self, table: TableId, key: &[u8]) -> Result<Latest, RowsError> {
-        self.latest_with_size(table, key).map(|(latest, _)| latest)
+        self.latest_with_size(table, key, false).map(|(latest, _)| latest)
     }
 
     /// Like [`Rows::latest`]. Also returns the number of bytes that the engine had to read.
-    pub fn latest_with_size(&self, table: TableId, key: &[u8]) -> Result<(Latest, usize), RowsError> {
+    /// `before_write` is a hint; see [`Engine::peek_before_write`].
+    pub fn latest_with_size(
+        &self,
+        table: TableId,
+        key: &[u8],
+        before_write: bool,
+    ) -> Result<(Latest, usize), RowsError> {
         let head_key = codec::head_key(table, key);
-        let Some((head, _)) = self.head_metadata(&head_key)? else {
+        let Some((head, _)) = self.head_metadata(&head_key, before_write)? else {
             return Ok((Latest::default(), 0));
         };
         let damaged = |e| RowsError::undecodable(Keyspace::Head, &head_key, e);
@@ -285,8 +291,14 @@ impl Rows {
     /// Looks up a head. If it is in a blob file, also returns a reference to it, and truncates it
     /// unless it [has a TTL or an origin](codec::has_ttl_or_origin).
     #[inline]
-    fn head_metadata(&self, head_key: &[u8]) -> Result<Option<(Bytes, Option<BlobRef>)>, RowsError> {
-        Ok(match self.engine().peek(head_key)? {
+    fn head_metadata(
+        &self,
+        head_key: &[u8],
+        before_write: bool,
+    ) -> Result<Option<(Bytes, Option<BlobRef>)>, RowsError> {
+        let engine = self.engine();
+        let peeked = if before_write { engine.peek_before_write(head_key) } else { engine.peek(head_key) };
+        Ok(match peeked? {
             None => None,
             Some(Peeked::Value(head)) => Some((head, None)),
             Some(Peeked::Blob(blob)) if codec::has_ttl_or_origin(blob.prefix().bytes) => {

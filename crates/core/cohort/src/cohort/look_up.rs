@@ -363,8 +363,9 @@ impl<'a> LookUp<'a> {
     /// Looks up the latest version of a row when the value is not needed.
     fn latest(&mut self, op: &RowOp) -> Result<Latest, LookUpError> {
         let LookUpRequest { rows, tx, .. } = self.request;
+        let is_replicated = !Origin::is_local(op.origin);
         let (latest, bytes) =
-            rows.latest_with_size(op.table, &op.key).map_err(|e| self.cohort.rows_error(e))?;
+            rows.latest_with_size(op.table, &op.key, is_replicated).map_err(|e| self.cohort.rows_error(e))?;
         self.charge_row(bytes)?;
         let time = latest_possible(rows, latest.time, latest.live, op, tx.condition);
         if time == TxClock::ZERO {

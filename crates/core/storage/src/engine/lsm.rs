@@ -26,6 +26,7 @@ mod dead_files;
 mod filter;
 mod image;
 mod load;
+mod lookup_memo;
 mod merge;
 mod newest;
 mod pool;
@@ -550,11 +551,32 @@ impl LsmShared {
     /// The newest value of a key, in its stored form.
     #[inline]
     fn stored(&self, keyspace: Keyspace, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
-        let newest = || match keyspace {
-            Keyspace::Head => self.core.newest.get(self.number, key),
-            Keyspace::Past | Keyspace::Tx | Keyspace::Meta => None,
-        };
-        self.images[keyspace.slot()].get(key, newest).map_err(|e| self.read_error(keyspace, e))
+        if keyspace == Keyspace::Head {
+            return self.stored_head(key, false);
+        }
+        self.images[keyspace.slot()]
+            .get(key, |tables| tables.get(key))
+            .map_err(|e| self.read_error(keyspace, e))
+    }
+
+    /// Like [`LsmShared::stored`] for `Head`. If `memoises` is set, a value from the tables is kept
+    /// for the next lookup.
+    fn stored_head(&self, key: &[u8], memoises: bool) -> Result<Option<Bytes>, EngineError> {
+        let found = self.images[Keyspace::Head.slot()].get(key, |tables| {
+            let (newest, id) = (&self.core.newest, (self.number, tables.version));
+            if let Some(value) = newest.get(self.number, key) {
+                return Ok(Some(value));
+            }
+            let value = match newest.memo.take(id, key) {
+                None => tables.get(key)?,
+                memoised => memoised,
+            };
+            if memoises && let Some(value) = &value {
+                newest.memo.put(id, key, value);
+            }
+            Ok(value)
+        });
+        found.map_err(|e| self.read_error(Keyspace::Head, e))
     }
 
     fn read_error(&self, keyspace: Keyspace, error: lsm_tree::Error) -> EngineError {
@@ -590,6 +612,18 @@ impl LsmShared {
             }
         }
         EngineError::Damaged { what, detail }
+    }
+}
+
+impl LsmEngine {
+    fn peek_head(&self, key: &[u8], memoises: bool) -> Result<Option<Peeked>, EngineError> {
+        let Some(stored) = self.shared.stored_head(key, memoises)? else { return Ok(None) };
+        if let Some(pointer) = BlobPointer::decode(&stored)
+            && let Some(file) = self.shared.blob_file(pointer.file).filter(|file| !blobs::is_remnant(file))
+        {
+            return Ok(Some(Peeked::Blob(BlobRef { pointer, _file: file })));
+        }
+        Ok(self.decode(Keyspace::Head, key, stored)?.map(Peeked::Value))
     }
 }
 
@@ -650,13 +684,11 @@ impl Engine for LsmEngine {
     }
 
     fn peek(&self, key: &[u8]) -> Result<Option<Peeked>, EngineError> {
-        let Some(stored) = self.shared.stored(Keyspace::Head, key)? else { return Ok(None) };
-        if let Some(pointer) = BlobPointer::decode(&stored)
-            && let Some(file) = self.shared.blob_file(pointer.file).filter(|file| !blobs::is_remnant(file))
-        {
-            return Ok(Some(Peeked::Blob(BlobRef { pointer, _file: file })));
-        }
-        Ok(self.decode(Keyspace::Head, key, stored)?.map(Peeked::Value))
+        self.peek_head(key, false)
+    }
+
+    fn peek_before_write(&self, key: &[u8]) -> Result<Option<Peeked>, EngineError> {
+        self.peek_head(key, true)
     }
 
     fn ranges_are_quick(&self) -> bool {

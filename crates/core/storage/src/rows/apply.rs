@@ -427,7 +427,7 @@ impl Rows {
     }
 
     fn load(&self, key: Bytes) -> Result<Row, RowsError> {
-        let (head, live_since, blob) = match self.head_metadata(&key)? {
+        let (head, live_since, blob) = match self.head_metadata(&key, false)? {
             None => (None, None, None),
             Some((head, blob)) => {
                 let (time, live) = codec::decode_stamp(&head)

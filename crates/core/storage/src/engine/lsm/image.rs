@@ -45,7 +45,7 @@ pub(super) struct Sizes {
 /// An immutable snapshot of one keyspace's tables.
 pub(super) struct Tables {
     /// The tree's version number, which increases with every change.
-    version: u64,
+    pub(super) version: u64,
     sizes: Sizes,
     files: Vec<FileSpan>,
     /// The number of tombstones, which range reads must skip.
@@ -131,22 +131,19 @@ impl Image {
         (buffers.collect(), parts.tables.clone())
     }
 
-    /// Returns the newest value for a key. `newest` is called after searching the buffers and
-    /// before searching the tables, so its result is at least as recent as the tables seen here.
+    /// Returns the newest value for a key. If no buffer has the key, `flushed` must find a value
+    /// that is at least as recent as the given tables.
     pub(super) fn get(
         &self,
         key: &[u8],
-        newest: impl FnOnce() -> Option<Bytes>,
+        flushed: impl FnOnce(&Tables) -> lsm_tree::Result<Option<Bytes>>,
     ) -> lsm_tree::Result<Option<Bytes>> {
         let parts = self.parts();
         let mut buffers = std::iter::once(&parts.active).chain(&parts.frozen);
         if let Some(value) = buffers.find_map(|buffer| buffer.get(key, SeqNo::MAX)) {
             return Ok(value);
         }
-        if let Some(value) = newest() {
-            return Ok(Some(value));
-        }
-        parts.tables.get(key)
+        flushed(&parts.tables)
     }
 
     /// The size of the tables.

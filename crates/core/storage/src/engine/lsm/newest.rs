@@ -12,6 +12,7 @@
 //! Lookups never wait. A flush may run at a low priority and be preempted while it holds a lock; if
 //! a shard is locked, the lookup goes to the tables.
 
+use super::lookup_memo::LookupMemo;
 use bytes::Bytes;
 use quick_cache::unsync::{Cache, DefaultLifecycle};
 use quick_cache::{Equivalent, OptionsBuilder, Weighter};
@@ -29,6 +30,15 @@ const SHARDS: u64 = 16;
 
 /// Per-entry overhead in bytes: two reference-counted allocations and a hash table slot.
 const ENTRY_BYTES: u64 = 168;
+
+/// The part of a capacity that is set aside for the [`LookupMemo`].
+fn memo_bytes(bytes: u64) -> u64 {
+    (bytes / 8).min(2 << 20)
+}
+
+fn shard_bytes(bytes: u64) -> u64 {
+    (bytes - memo_bytes(bytes)) / SHARDS
+}
 
 /// A cache key, qualified by the engine that it belongs to.
 #[derive(PartialEq, Eq, Hash)]
@@ -66,6 +76,8 @@ type Shard = Cache<CachedPlace, Bytes, Weight, Xxh3DefaultBuilder>;
 /// evicted.
 pub(super) struct Newest {
     shards: Vec<RwLock<Shard>>,
+    /// Shares this cache's capacity.
+    pub(super) memo: LookupMemo,
     /// The initial capacity in bytes.
     full: u64,
     /// The current capacity in bytes, before the cache rounds it up.
@@ -78,8 +90,8 @@ impl Newest {
         let typical = ENTRY_BYTES + 140;
         let shard = || {
             let options = OptionsBuilder::new()
-                .weight_capacity(bytes / SHARDS)
-                .estimated_items_capacity((bytes / SHARDS / typical) as usize)
+                .weight_capacity(shard_bytes(bytes))
+                .estimated_items_capacity((shard_bytes(bytes) / typical) as usize)
                 .build();
             let hasher = Xxh3DefaultBuilder::new();
             match options {
@@ -88,7 +100,12 @@ impl Newest {
             }
         };
         let shards = (0..SHARDS).map(|_| RwLock::new(shard())).collect();
-        Newest { shards, full: bytes, now: AtomicU64::new(bytes) }
+        Newest {
+            shards,
+            memo: LookupMemo::with_bytes(memo_bytes(bytes)),
+            full: bytes,
+            now: AtomicU64::new(bytes),
+        }
     }
 
     fn shard(&self, key: &[u8]) -> &RwLock<Shard> {
@@ -122,7 +139,8 @@ impl Newest {
         let (now, full) = (self.bytes_max(), self.full);
         let bytes = bytes.min(full);
         if bytes < now || now < bytes && (bytes == full || now + full / 4 <= bytes) {
-            self.shards.iter().for_each(|shard| write_locked(shard).set_capacity(bytes / SHARDS));
+            self.shards.iter().for_each(|shard| write_locked(shard).set_capacity(shard_bytes(bytes)));
+            self.memo.reset(memo_bytes(bytes));
             self.now.store(bytes, Ordering::Relaxed);
         }
     }
@@ -140,7 +158,7 @@ impl Newest {
     /// Bytes in use.
     pub(super) fn bytes(&self) -> u64 {
         let bytes_of = |shard: &RwLock<Shard>| read_locked(shard).weight();
-        self.shards.iter().map(bytes_of).sum()
+        self.shards.iter().map(bytes_of).sum::<u64>() + self.memo.bytes()
     }
 }
 

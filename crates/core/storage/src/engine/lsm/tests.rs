@@ -393,3 +393,22 @@ fn a_task_that_waits_for_room_keeps_no_thread() {
     assert!(engine.room().is_none(), "the flush that hung has made room");
     engine.write(batch(next), next).unwrap();
 }
+
+#[test]
+fn a_memoised_lookup_never_hides_a_later_deletion() {
+    let dir = tempfile::tempdir().unwrap();
+    let engine = open(dir.path());
+    engine.write(batch(1), 1).unwrap();
+    engine.checkpoint().unwrap();
+    let (newest, key) = (&engine.shared.core.newest, b"key 7");
+    // Evict the row, so that the lookup reaches the tables.
+    newest.flushed(engine.shared.number, key, None);
+    assert!(engine.peek_before_write(key).unwrap().is_some());
+    assert_ne!(newest.memo.bytes(), 0);
+    let mut deletion = WriteBatch::new();
+    deletion.delete(Keyspace::Head, Bytes::from_static(key));
+    engine.write(deletion, 2).unwrap();
+    assert!(engine.peek(key).unwrap().is_none());
+    engine.checkpoint().unwrap();
+    assert!(engine.peek(key).unwrap().is_none());
+}

@@ -50,6 +50,12 @@ pub trait Peers: Send + Sync + 'static {
     /// nor call back into the group, because the caller holds locks.
     fn send(&self, to: ReplicaAddr, group: RaftGroupId, body: Bytes, order: MessageOrder);
 
+    /// Like [`Peers::send`], for an ordered message that consists of `head` followed by `tail`. The
+    /// tail is large, and is sent to several replicas, so it should not be copied.
+    fn send_large(&self, to: ReplicaAddr, group: RaftGroupId, head: Bytes, tail: Bytes) {
+        self.send(to, group, [head, tail].concat().into(), MessageOrder::InOrder);
+    }
+
     /// Sends a request to the replica of `group` at `to`. Both the host and the store must match.
     fn call(
         &self,

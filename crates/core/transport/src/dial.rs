@@ -128,11 +128,11 @@ impl Connections {
         self: &Arc<Connections>,
         host: HostId,
         service: u8,
-        body: Bytes,
+        body: [Bytes; 2],
         line: Option<u64>,
     ) -> Result<(), SendError> {
         let limits = &self.options.limits;
-        if limits.body_bytes_max < body.len() || self.closing() {
+        if limits.body_bytes_max < body[0].len() + body[1].len() || self.closing() {
             return Err(SendError::QueueFull);
         }
         let mut state = self.state();

@@ -87,6 +87,8 @@ pub(crate) enum Kind {
 struct Message {
     kind: Kind,
     body: Bytes,
+    /// The continuation of the body of a one-way message.
+    tail: Bytes,
     /// The number of bytes written so far. A small body is written in one piece.
     at: usize,
     begun: bool,
@@ -209,14 +211,21 @@ impl SendQueues {
 
     /// Queues a one-way message. Returns false if the queue is full or the connection no longer
     /// accepts messages.
-    pub(crate) fn send(&mut self, service: u8, body: Bytes, line: Option<u64>, bytes_max: usize) -> bool {
-        if !self.takes() || (0 < self.one_way_bytes && bytes_max < self.one_way_bytes + body.len()) {
+    pub(crate) fn send(
+        &mut self,
+        service: u8,
+        [body, tail]: [Bytes; 2],
+        line: Option<u64>,
+        bytes_max: usize,
+    ) -> bool {
+        let bytes = body.len() + tail.len();
+        if !self.takes() || (0 < self.one_way_bytes && bytes_max < self.one_way_bytes + bytes) {
             return false;
         }
         self.activity += 1;
         self.next_id += 1;
         self.starts += 1;
-        self.one_way_bytes += body.len();
+        self.one_way_bytes += bytes;
         let kind = Kind::OneWay { id: self.next_id, service };
         match line {
             Some(line) => {
@@ -224,9 +233,10 @@ impl SendQueues {
                 if waiting.is_empty() {
                     self.turns.push_back(line);
                 }
-                waiting.push_back(Message { kind, body, at: 0, begun: false, done: None });
+                waiting.push_back(Message { kind, body, tail, at: 0, begun: false, done: None });
             }
-            None => self.push(kind, body, None),
+            None if tail.is_empty() => self.push(kind, body, None),
+            None => self.bulk.push_back(Message { kind, body, tail, at: 0, begun: false, done: None }),
         }
         true
     }
@@ -375,7 +385,7 @@ impl SendQueues {
             self.answer_bytes += body.len();
         }
         let small = body.len() <= SMALL_BYTES_MAX;
-        let message = Message { kind, body, at: 0, begun: false, done };
+        let message = Message { kind, body, tail: Bytes::new(), at: 0, begun: false, done };
         if small { self.small.push_back(message) } else { self.bulk.push_back(message) }
     }
 
@@ -499,15 +509,20 @@ impl SendQueues {
         checksummed: bool,
         now: Instant,
     ) -> Option<Message> {
-        let end = message.body.len().min(message.at + CHUNK_BYTES_MAX);
-        let (chunk, total) = (&message.body[message.at..end], message.body.len() as u32);
-        let last = end == message.body.len();
+        let rest = match message.at.checked_sub(message.body.len()) {
+            None => &message.body[message.at..],
+            Some(at) => &message.tail[at..],
+        };
+        let (chunk, total) =
+            (&rest[..rest.len().min(CHUNK_BYTES_MAX)], (message.body.len() + message.tail.len()) as u32);
+        let end = message.at + chunk.len();
+        let last = end == total as usize;
         let begun = message.begun;
         let frame = match message.kind {
             Kind::OneWay { id, service } => {
                 if last {
                     self.starts -= 1;
-                    self.one_way_bytes -= message.body.len();
+                    self.one_way_bytes -= total as usize;
                 }
                 if begun {
                     Frame::CallChunk { id, chunk }

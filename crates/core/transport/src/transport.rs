@@ -150,6 +150,17 @@ impl Transport {
     /// connection stays open, and lines are served round-robin. Among messages without a line,
     /// small messages are sent first. `Ok` means only that the message was queued.
     pub fn send(&self, to: HostId, service: u8, body: Bytes, line: Option<u64>) -> Result<(), SendError> {
+        self.send_parts(to, service, [body, Bytes::new()], line)
+    }
+
+    /// Like [`Transport::send`], for the concatenation of two parts. Neither part is copied.
+    pub fn send_parts(
+        &self,
+        to: HostId,
+        service: u8,
+        body: [Bytes; 2],
+        line: Option<u64>,
+    ) -> Result<(), SendError> {
         self.shared.board.send(to, service, body, line)
     }
 

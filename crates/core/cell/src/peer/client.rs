@@ -82,18 +82,32 @@ impl PeerClient {
     pub(crate) fn connected(&self) -> Vec<PeerInfo> {
         self.transport.get().map(Transport::connected).unwrap_or_default()
     }
-}
 
-impl Peers for PeerClient {
-    fn send(&self, to: ReplicaAddr, group: RaftGroupId, body: Bytes, order: MessageOrder) {
+    fn send_to_replica(
+        &self,
+        to: ReplicaAddr,
+        group: RaftGroupId,
+        [head, tail]: [Bytes; 2],
+        order: MessageOrder,
+    ) {
         let Some(transport) = self.transport.get() else { return };
         let envelope = Envelope { group, from: self.me.store, to: to.store };
         let line = (order == MessageOrder::InOrder).then_some(group.0);
-        if transport.send(to.host, Service::Group as u8, envelope.seal(&body), line)
+        if transport.send_parts(to.host, Service::Group as u8, [envelope.seal(&head), tail], line)
             == Err(SendError::Unreachable)
         {
             self.gossip.reached(to.host, false);
         }
+    }
+}
+
+impl Peers for PeerClient {
+    fn send(&self, to: ReplicaAddr, group: RaftGroupId, body: Bytes, order: MessageOrder) {
+        self.send_to_replica(to, group, [body, Bytes::new()], order);
+    }
+
+    fn send_large(&self, to: ReplicaAddr, group: RaftGroupId, head: Bytes, tail: Bytes) {
+        self.send_to_replica(to, group, [head, tail], MessageOrder::InOrder);
     }
 
     fn call(

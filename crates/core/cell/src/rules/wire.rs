@@ -81,9 +81,32 @@ pub struct WireError {
     why: String,
 }
 
+/// A buffer that leaves a margin after a large value, so that the following fields do not make it
+/// reallocate.
+struct Output(Vec<u8>);
+
+impl postcard::ser_flavors::Flavor for Output {
+    type Output = Vec<u8>;
+
+    fn try_extend(&mut self, bytes: &[u8]) -> postcard::Result<()> {
+        self.0.reserve(bytes.len() + bytes.len() / 64);
+        self.0.extend_from_slice(bytes);
+        Ok(())
+    }
+
+    fn try_push(&mut self, byte: u8) -> postcard::Result<()> {
+        self.0.push(byte);
+        Ok(())
+    }
+
+    fn finalize(self) -> postcard::Result<Vec<u8>> {
+        Ok(self.0)
+    }
+}
+
 /// Encodes a message.
 pub fn encode<T: Serialize>(message: &T) -> Result<Bytes, WireError> {
-    let bytes = postcard::to_stdvec(message)
+    let bytes = postcard::serialize_with_flavor(message, Output(Vec::new()))
         .map_err(|e| WireError { what: std::any::type_name::<T>(), why: e.to_string() })?;
     Ok(bytes.into())
 }

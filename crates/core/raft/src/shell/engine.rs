@@ -314,6 +314,9 @@ impl Engine {
 
     fn send(&self, to: Member, message: &Message) {
         let endpoints = Endpoints { from: self.me.replica_id, to: to.replica_id };
+        if let Some((head, tail)) = message.encode_large(endpoints) {
+            return self.peers.send_large(to.replica, self.group, head, tail);
+        }
         // Heartbeats may overtake large appends, but reordered appends would have to be
         // retransmitted.
         let order =

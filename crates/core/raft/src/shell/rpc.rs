@@ -247,6 +247,17 @@ impl Request {
 }
 
 impl Message {
+    /// Encodes an append of one large entry in two parts, without copying the entry.
+    pub(crate) fn encode_large(&self, endpoints: Endpoints) -> Option<(Bytes, Bytes)> {
+        const LARGE_FROM: usize = 256 << 10;
+        let &Message::Append { term, stamp, committed, previous, ref entries } = self else { return None };
+        let entry = entries.first().filter(|it| entries.len() == 1 && LARGE_FROM <= it.bytes().len())?;
+        let empty = Message::Append { term, stamp, committed, previous, entries: Vec::new() };
+        let mut head = BytesMut::from(empty.encode(endpoints));
+        put_len(&mut head, entry.bytes());
+        Some((head.freeze(), entry.bytes().clone()))
+    }
+
     pub(crate) fn encode(&self, endpoints: Endpoints) -> Bytes {
         match self {
             Message::Append { term, stamp, committed, previous, entries } => {

@@ -303,3 +303,17 @@ fn the_largest_number_is_no_index() {
     log.close();
     assert_eq!(open(&disk).group(1).state().last, Some(u64::MAX - 1));
 }
+
+#[test]
+fn large_entries_among_small_ones_are_recovered() {
+    let disk = MemDisk::new();
+    let open =
+        || Log::open(Arc::new(disk.clone()), LogOptions { segment_bytes: 4 << 20, ..small() }).unwrap();
+    let sizes = [1, 1 << 20, (1 << 20) + 3, 700_000, 700_001, 5, 2 << 20];
+    let entries: Vec<(u64, Bytes)> =
+        (0..).zip(sizes).map(|(index, size)| (index, vec![index as u8 + 1; size].into())).collect();
+    let log = open();
+    entries.chunks(3).for_each(|some| wait(|done| log.group(1).append(some.to_vec(), done)).unwrap());
+    log.close();
+    assert!(open().group(1).read(0, 10, usize::MAX).unwrap() == entries);
+}

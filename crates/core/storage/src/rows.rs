@@ -41,7 +41,9 @@ pub use retention::Horizons;
 pub use scan::{ChunkBudget, ScanPosition, ScanRow, ScanSpec};
 pub use transfer::{Export, ExportChunk, ExportPosition, Import, ImportError, Imported};
 
-use crate::engine::{BlobRef, Engine, EngineError, EngineStats, Keyspace, Peeked, VerifyReport, View};
+use crate::engine::{
+    BlobRef, Engine, EngineError, EngineStats, Keyspace, PartialEntry, Peeked, VerifyReport, View,
+};
 use bytes::Bytes;
 use garbage::{Garbage, lock};
 use retention::{Retention, is_forgotten_tombstone};
@@ -601,7 +603,7 @@ fn version_at(
     }
     let mut prefix = Vec::new();
     codec::past_prefix(table, key, &mut prefix);
-    let mut version = past_at(view, &prefix, at)?;
+    let mut version = past_at(view, &prefix, at, usize::MAX)?.unwrap_or_default();
     if let Some(value) = version.as_mut().and_then(|version| version.value.as_mut()) {
         value.bytes = crate::engine::detached(std::mem::take(&mut value.bytes));
     }
@@ -610,20 +612,30 @@ fn version_at(
 
 /// The newest superseded version at or before `at`. Returns `None` if the version had already been
 /// superseded by `at`, which means that its successor was a tombstone that has since been
-/// garbage-collected.
-fn past_at(view: &dyn View, prefix: &[u8], at: TxClock) -> Result<Option<Version>, RowsError> {
+/// garbage-collected. The inner error is the size of a version that exceeds `bytes_max`.
+fn past_at(
+    view: &dyn View,
+    prefix: &[u8],
+    at: TxClock,
+    bytes_max: usize,
+) -> Result<Result<Option<Version>, usize>, RowsError> {
     let (from, to) = (codec::past_key(prefix, at), codec::past_key(prefix, TxClock::ZERO));
-    let newest = view.range(Keyspace::Past, Bound::Included(&from), Bound::Included(&to)).next();
-    let Some(found) = newest else { return Ok(None) };
-    let (key, value) = found?;
+    let bounds = (Bound::Included(&from[..]), Bound::Included(&to[..]));
+    let mut found = view.range_partially(
+        Order::Ascending,
+        Keyspace::Past,
+        bounds,
+        Box::new(move |_, it| it.len <= bytes_max),
+    );
+    let Some(PartialEntry { key, value, len }) = found.next().transpose()? else { return Ok(Ok(None)) };
+    if bytes_max < len {
+        return Ok(Err(len));
+    }
     let Some((_, time)) = codec::split_past_key(&key) else {
         return Err(RowsError::undecodable(Keyspace::Past, &key, DecodeError::Short));
     };
     let entry = decode_past(&value).map_err(|e| RowsError::undecodable(Keyspace::Past, &key, e))?;
-    if entry.stamp <= at {
-        return Ok(None);
-    }
-    Ok(Some(entry.into_version(time, &value)))
+    Ok(Ok((at < entry.stamp).then(|| entry.into_version(time, &value))))
 }
 
 #[cfg(test)]

@@ -191,10 +191,11 @@ impl CellSource {
                 && PAGE_BYTES <= value.bytes.len() as u64
             {
                 // End the page without reading ahead, because the next value may be as large.
-                page.next = Some(match window.pick != Pick::Latest && window.since < *time {
-                    true => (Bytes::copy_from_slice(key), time.prev()),
-                    false => ([key, &[0][..]].concat().into(), TxClock::MAX),
-                });
+                page.next =
+                    Some(match !matches!(window.pick, Pick::Latest | Pick::Copied) && window.since < *time {
+                        true => (Bytes::copy_from_slice(key), time.prev()),
+                        false => ([key, &[0][..]].concat().into(), TxClock::MAX),
+                    });
                 self.yield_to_writers(add_to(&mut page, rows).await?, urgent).await;
                 break;
             }

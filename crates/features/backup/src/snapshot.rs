@@ -218,20 +218,24 @@ impl TableReader {
             let known = self.layers.iter().filter_map(|(_, versions)| versions.back()).map(place).min();
             let Some((key, time)) = known.map(|(key, time)| (key.clone(), time)) else { return Ok(None) };
             let mut rows = Vec::new();
-            for (reader, versions) in &mut self.layers {
-                if let Some(last) = versions.back_mut().filter(|last| place(last) <= (&key, time)) {
-                    reader.reload(last).await?;
-                }
+            for (_, versions) in &mut self.layers {
                 rows.extend(versions.drain(..versions.partition_point(|it| place(it) <= (&key, time))));
             }
             // If there are several copies of a version, the one with the latest TTL extension wins.
             let end = |row: &ScanRow| Reverse(row.info.ends(row.time));
             rows.sort_by(|a, b| place(a).cmp(&place(b)).then_with(|| end(a).cmp(&end(b))));
             let mut found = Vec::with_capacity(rows.len());
-            for row in rows {
+            for mut row in rows {
                 let before = self.last.replace((row.key.clone(), row.time));
                 let successor = before.filter(|(key, _)| *key == row.key).map(|(_, time)| time);
                 if successor != Some(row.time) && self.range.contains(&row.key) {
+                    // Only the last version of a block can have been released. All its copies have
+                    // the same value.
+                    if place(&row) == (&key, time)
+                        && let Some((reader, _)) = self.layers.iter().find(|(it, _)| it.has_released(&row))
+                    {
+                        reader.reload(&mut row).await?;
+                    }
                     found.push((row, successor));
                 }
             }
@@ -298,18 +302,18 @@ impl TableBackupReader {
         }
     }
 
-    /// Reads the value of this version again, if it was released.
-    async fn reload(&mut self, row: &mut ScanRow) -> Result<(), BackupError> {
-        if self.released.take_if(|(key, time)| *key == row.key && *time == row.time).is_some() {
-            let (run, range) = &self.last_frame;
-            let framing = self.repository.run(self.attempts.number_of(*run, self.id.number), *run);
-            let frame =
-                patiently(PATIENCE, || self.repository.get_range(&framing.file, range.clone())).await?;
-            let last = decode_frame(&framing, range.start, frame)?.pop().filter(|it| it.key == row.key);
-            row.value = last
-                .ok_or_else(|| BackupError::damaged(&framing.file, "it changed while it was read"))?
-                .value;
-        }
+    fn has_released(&self, row: &ScanRow) -> bool {
+        self.released.as_ref().is_some_and(|(key, time)| *key == row.key && *time == row.time)
+    }
+
+    /// Reads the value that was released.
+    async fn reload(&self, row: &mut ScanRow) -> Result<(), BackupError> {
+        let (run, range) = &self.last_frame;
+        let framing = self.repository.run(self.attempts.number_of(*run, self.id.number), *run);
+        let frame = patiently(PATIENCE, || self.repository.get_range(&framing.file, range.clone())).await?;
+        let last = decode_frame(&framing, range.start, frame)?.pop().filter(|it| it.key == row.key);
+        row.value =
+            last.ok_or_else(|| BackupError::damaged(&framing.file, "it changed while it was read"))?.value;
         Ok(())
     }
 

@@ -270,7 +270,7 @@ pub(crate) async fn read_chunk(
         let mut out = Vec::with_capacity(budget.rows);
         let next = rows.scan_in_passing(&spec, &from, budget, &mut |row| out.push(row));
         match next.map_err(|error| shared.note(error))? {
-            Some(next) if out.is_empty() => from = next,
+            Some(next) if out.is_empty() && !next.is_within_row() => from = next,
             next => {
                 // If a row exceeds the budget, return it without yielding. Otherwise, many scans
                 // could each load an oversized row before any of them had accounted for the memory.

@@ -280,6 +280,20 @@ impl<'a> ScanChunk<'a> {
         (self.rows != 0 || !from.is_within_row() || from.key != position.key).then_some(position)
     }
 
+    /// The row's superseded version at `at`, or the position at which it is deferred.
+    fn superseded(
+        &mut self,
+        from: &ScanPosition,
+        head_key: &Bytes,
+        at: TxClock,
+    ) -> Result<Result<Option<Version>, ScanPosition>, RowsError> {
+        self.examined += LOOK_UP_COUNTS;
+        codec::past_prefix(self.spec.table, &row_key(head_key), &mut self.prefix);
+        let deferred = self.deferred(from, head_key, at, usize::MAX);
+        let bytes_max = if deferred.is_some() { DEFERRED_ABOVE } else { usize::MAX };
+        Ok(past_at(self.view, &self.prefix, at, bytes_max)?.or_else(|_| deferred.map_or(Ok(None), Err)))
+    }
+
     /// Completes a value of `len` bytes that may be truncated. `None` if it was garbage-collected.
     #[inline]
     fn whole(
@@ -311,10 +325,10 @@ impl<'a> ScanChunk<'a> {
             if time <= at && (!live || time <= since) {
                 continue;
             }
-            if let Some(position) = self.deferred(from, &head_key, at, len) {
-                return Ok(Some(position));
-            }
             if time <= at {
+                if let Some(position) = self.deferred(from, &head_key, at, len) {
+                    return Ok(Some(position));
+                }
                 let needed =
                     if self.returns_values() || codec::has_ttl_or_origin(&head) { len } else { head.len() };
                 let Some(head) = self.whole(Keyspace::Head, &head_key, head, needed)? else { continue };
@@ -337,9 +351,10 @@ impl<'a> ScanChunk<'a> {
                 continue;
             }
             let key = row_key(&head_key);
-            self.examined += LOOK_UP_COUNTS;
-            codec::past_prefix(self.spec.table, &key, &mut self.prefix);
-            let version = past_at(self.view, &self.prefix, at)?;
+            let version = match self.superseded(from, &head_key, at)? {
+                Ok(version) => version,
+                Err(position) => return Ok(Some(position)),
+            };
             if let Some(version) = version.map(|version| version.seen_at(until))
                 && version.value.is_some()
                 && since < version.time
@@ -369,9 +384,10 @@ impl<'a> ScanChunk<'a> {
             let Some(head) = self.whole(Keyspace::Head, &head_key, head, len)? else { continue };
             let mut version = head_at(&head_key, &head, until)?;
             if version.is_none() {
-                self.examined += LOOK_UP_COUNTS;
-                codec::past_prefix(self.spec.table, &key, &mut self.prefix);
-                version = past_at(self.view, &self.prefix, until)?;
+                match self.superseded(from, &head_key, until)? {
+                    Ok(superseded) => version = superseded,
+                    Err(position) => return Ok(Some(position)),
+                }
             }
             if let Some(version) = version.map(|it| it.unless_emptied(self.state.as_deref(), until))
                 && (version.value.is_some() || version.info.origin.is_some())

@@ -91,9 +91,18 @@ impl Geo {
     async fn measure(&self, share: &Share, deadline: Instant) -> Result<(u64, u64), RequestError> {
         let keys = ScanRequest::keys(share.table, share.keys.start.clone(), share.keys.end.clone());
         let values = ScanRequest { keys_only: false, ..keys.clone() };
-        let sample = self.scan(values, deadline).await?.next(SAMPLE_ROWS, CHUNK_BYTES).await?;
-        let sizes = sample.iter().map(|it| it.key.len() + it.value.as_ref().map_or(0, |it| it.bytes.len()));
-        let mean = sizes.sum::<usize>() / sample.len().max(1);
+        let (mut scan, mut sampled, mut bytes) = (self.scan(values, deadline).await?, 0, 0);
+        while sampled < SAMPLE_ROWS
+            && bytes < CHUNK_BYTES
+            && let rows @ [_, ..] = &scan.next(SAMPLE_ROWS, CHUNK_BYTES).await?[..]
+        {
+            sampled += rows.len();
+            bytes += rows
+                .iter()
+                .map(|it| it.key.len() + it.value.as_ref().map_or(0, |it| it.bytes.len()))
+                .sum::<usize>();
+        }
+        let mean = bytes / sampled.max(1);
         let rows = self.scan(keys, deadline).await?.count().await?;
         Ok((rows, rows.saturating_mul(mean as u64)))
     }

@@ -24,6 +24,9 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 /// to administrators, and the second to other users.
 const OVERDRAFTS_MAX: [usize; 2] = [1, 2];
 
+/// The size above which the copies of a write are accounted for, in bytes.
+pub const LARGE_WRITE_BYTES: usize = 2 << 20;
+
 /// A memory budget in bytes. Clones refer to the same budget.
 #[derive(Debug, Clone)]
 pub struct MemoryBudget {
@@ -70,6 +73,8 @@ struct BudgetState {
     /// The number of bytes currently reserved for responses.
     answers: AtomicUsize,
     limit: AtomicUsize,
+    /// See [`MemoryBudget::note_copies`].
+    copies: AtomicUsize,
     /// Whether a permit that belongs to no share is currently exceeding the budget.
     is_overdrawn: AtomicBool,
     /// The number of permits currently exceeding the budget, indexed like [`OVERDRAFTS_MAX`].
@@ -80,8 +85,11 @@ impl MemoryBudget {
     /// Creates a budget of `limit` bytes.
     pub fn new(limit: usize) -> Self {
         let (used, answers, limit) = (AtomicUsize::new(0), AtomicUsize::new(0), AtomicUsize::new(limit));
-        let (is_overdrawn, overdrafts) = Default::default();
-        Self { shared: Arc::new(BudgetState { used, answers, limit, is_overdrawn, overdrafts }), share: None }
+        let (copies, is_overdrawn, overdrafts) = Default::default();
+        Self {
+            shared: Arc::new(BudgetState { used, answers, limit, copies, is_overdrawn, overdrafts }),
+            share: None,
+        }
     }
 
     /// Creates an empty share of this budget. Reservations made through the share or its clones
@@ -139,6 +147,20 @@ impl MemoryBudget {
         self.shared.limit.load(Ordering::Relaxed)
     }
 
+    /// Accounts for the copies of a large write while it is logged and applied, until the guard is
+    /// dropped. They restrict only other large bodies, so small requests are never rejected
+    /// because of them.
+    pub fn note_copies(&self, bytes: usize) -> impl Send + Sync + use<> {
+        struct Copies(Arc<BudgetState>, usize);
+        impl Drop for Copies {
+            fn drop(&mut self) {
+                self.0.copies.fetch_sub(self.1, Ordering::Relaxed);
+            }
+        }
+        self.shared.copies.fetch_add(bytes, Ordering::Relaxed);
+        Copies(self.shared.clone(), bytes)
+    }
+
     /// Sets the limit. Existing reservations remain, even if they exceed it.
     pub fn set_limit(&self, bytes: usize) {
         self.shared.limit.store(bytes, Ordering::Relaxed);
@@ -184,6 +206,14 @@ impl Permit {
         }
         self.bytes += more;
         true
+    }
+
+    /// Like [`Permit::try_grow`], for a request body. A large body must also fit beside the
+    /// [copies](MemoryBudget::note_copies) of the writes in progress.
+    pub fn try_grow_body(&mut self, more: usize) -> bool {
+        let BudgetState { used, copies, .. } = &*self.budget.shared;
+        let total = || used.load(Ordering::Relaxed) + copies.load(Ordering::Relaxed) + more;
+        (self.bytes + more <= LARGE_WRITE_BYTES || total() <= self.budget.limit()) && self.try_grow(more)
     }
 
     /// Resizes a response's permit to `bytes`. Returns `false`, and changes nothing, if the new
@@ -398,5 +428,14 @@ mod tests {
         drop(permit);
         assert!(budget.try_reserve(50).is_some());
         assert!(budget.try_reserve(usize::MAX).is_none());
+    }
+
+    #[test]
+    fn the_copies_of_a_write_restrict_only_large_bodies() {
+        let budget = MemoryBudget::new(64 << 20);
+        let (copies, mut body) = (budget.note_copies(64 << 20), budget.try_reserve(0).unwrap());
+        assert!(body.try_grow_body(LARGE_WRITE_BYTES) && !body.try_grow_body(1));
+        drop(copies);
+        assert!(body.try_grow_body(32 << 20));
     }
 }

@@ -110,7 +110,7 @@ impl Cell {
             heartbeats_from,
             copy_throttle: Arc::new(CopyThrottle::new(options.copy_rate)),
             scans_at_once: Arc::new(Semaphore::new(SCANS_PER_PROCESSOR * processors())),
-            look_ups: skein_cohort::LookUpPool::new(options.memory.limit()),
+            look_ups: skein_cohort::LookUpPool::new(options.memory.clone()),
             issued: Default::default(),
             client,
             reclaims: Reclaims::default(),

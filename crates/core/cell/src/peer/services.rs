@@ -81,7 +81,7 @@ impl PeerState {
         let memory = &self.options.memory;
         // Reserve memory for the request until the response is sent, as is done for client
         // requests.
-        let permit = memory.try_reserve(body.len());
+        let permit = memory.try_reserve(0).and_then(|mut it| it.try_grow_body(body.len()).then_some(it));
         let ask: RowCall = wire::decode("row request", &body).map_err(refused)?;
         drop(body);
         let (begins, reads) = (

@@ -11,6 +11,7 @@ use super::writes::{check_not_forgotten, latest_possible};
 use crate::leader::sequencer::{Changed, Fired, Indexed, Latest, Observed, depends_on_rows};
 use crate::replica::shared::Leadership;
 use crate::rules::error::RequestError;
+use skein_model::memory::MemoryBudget;
 use skein_model::planted::{self, Bug};
 use skein_model::system_tables::MARKERS;
 use skein_model::{
@@ -29,13 +30,18 @@ use tokio::time::{Instant, timeout_at};
 const TIERS: [Cost; 3] = [Cost::INLINE, Cost { work: 24 << 20, bytes: 6 << 20 }, Cost::TRANSACTION];
 /// The fixed cost of finding one row in the store, excluding the per-byte cost.
 const ROW_WORK: usize = 512;
+/// The granularity of the memory for copies.
+const COPY_PARTS: usize = 1024;
 
-/// The memory pool for slow lookups, shared by all cohorts on a peer.
+/// The memory pool for slow lookups and for the copies of large writes, shared by all cohorts on a peer.
 #[derive(Debug)]
 pub struct LookUpPool {
     /// One permit per KiB.
     memory: Arc<Semaphore>,
     attempts: Mutex<RecentAttempts>,
+    requests: MemoryBudget,
+    /// One permit for each of [`COPY_PARTS`] parts of half the request memory.
+    copies: Semaphore,
 }
 
 /// The costs that multi-cohort transaction attempts have incurred on this peer.
@@ -53,12 +59,32 @@ struct AttemptCosts {
 }
 
 impl LookUpPool {
-    /// Creates a pool of `bytes` bytes, enlarged if necessary to fit one maximum-size transaction
-    /// and a few smaller ones.
-    pub fn new(bytes: usize) -> Arc<LookUpPool> {
-        let kib = bytes.max(Cost::TRANSACTION.bytes + 3 * TIERS[1].bytes) >> 10;
+    /// Creates a pool of the same size as the request memory, enlarged if necessary to fit one
+    /// maximum-size transaction and a few smaller ones.
+    pub fn new(requests: MemoryBudget) -> Arc<LookUpPool> {
+        let kib = requests.limit().max(Cost::TRANSACTION.bytes + 3 * TIERS[1].bytes) >> 10;
         let memory = Arc::new(Semaphore::new(kib.min(Semaphore::MAX_PERMITS)));
-        Arc::new(LookUpPool { memory, attempts: Mutex::default() })
+        Arc::new(LookUpPool {
+            memory,
+            attempts: Mutex::default(),
+            requests,
+            copies: Semaphore::new(COPY_PARTS),
+        })
+    }
+
+    /// Waits for the memory that a write of `bytes` bytes needs for its log entry and its stored
+    /// versions. A write that needs more than there is runs alone.
+    pub(super) async fn reserve_copies(
+        &self,
+        bytes: usize,
+        deadline: Instant,
+    ) -> Result<impl Send, RequestError> {
+        let (began, copies) = (Instant::now(), 2 * bytes);
+        let parts = copies.div_ceil((self.requests.limit() / 2 / COPY_PARTS).max(1)).min(COPY_PARTS);
+        match timeout_at(deadline, self.copies.acquire_many(parts as u32)).await {
+            Ok(Ok(permit)) => Ok((self.requests.note_copies(copies), permit)),
+            _ => Err(RequestError::Waited { waited: began.elapsed(), locked: false }),
+        }
     }
 
     /// Waits until enough memory for a budget is available.

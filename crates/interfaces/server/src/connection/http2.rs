@@ -19,10 +19,12 @@ use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
 use hyper::server::conn::http2::Builder;
 use hyper_util::rt::TokioIo;
+use skein_cell::Permit;
 use skein_model::locked;
-use socket::{SharedSocket, Socket};
+use socket::{READ_BUFFER_BYTES, SharedSocket, Socket};
 use std::future::{Future as _, poll_fn};
 use std::io;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
 use stream::{Session, StreamExecutor, StreamService};
@@ -43,6 +45,8 @@ const WINDOW_STEP_BYTES: usize = 32 << 10;
 const SEND_BUFFER_BYTES: usize = 64 << 10;
 /// The memory charged for a connection's frame buffers and HPACK tables.
 const SESSION_BYTES: usize = 48 << 10;
+/// The number of read buffers that the charge for a stream's receive window covers.
+const PINNED_BUFFERS_FREE: usize = 8;
 /// How long a client may take to acknowledge `GOAWAY`, in ticks.
 const GOAWAY_TICKS: u32 = 8;
 
@@ -87,7 +91,7 @@ pub(super) fn serve<H: Handler, S: ByteStream>(
             }
             let ended = match connection.as_mut().poll(cx) {
                 Poll::Ready(ended) => Poll::Ready(ended.map_err(io::Error::other)),
-                Poll::Pending => watchdog.poll_end(&mut *locked(&**socket), cx),
+                Poll::Pending => watchdog.poll_end(&mut *locked(&**socket), &conn, cx),
             };
             if let Poll::Ready(ended) = ended {
                 // Closing resets all streams. Requests that modify state still run to completion.
@@ -132,22 +136,33 @@ struct Watchdog {
     drain_ticks: Option<u32>,
     /// The part of the receive window that is currently charged.
     window_bytes: usize,
+    /// The reservation for the read buffers that unread frames keep allocated.
+    pinned: Option<Permit>,
 }
 
 impl Watchdog {
     fn new(session: Arc<Session>, timeouts: Timeouts) -> Self {
         let mut interval = tokio::time::interval(TICK);
         interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        Self { session, timeouts, interval, drain_ticks: None, window_bytes: 0 }
+        Self { session, timeouts, interval, drain_ticks: None, window_bytes: 0, pinned: None }
     }
 
     /// Sends buffered output and checks the timeouts. Is ready if the connection must close.
     fn poll_end<S: ByteStream>(
         &mut self,
         socket: &mut Socket<S>,
+        conn: &Connection,
         cx: &mut Context<'_>,
     ) -> Poll<io::Result<()>> {
         let is_flushed = socket.end_turn(cx)?;
+        let sparse = socket.sparse_buffers();
+        if self.session.sparse_buffers.swap(sparse, Ordering::Relaxed) != sparse || self.pinned.is_some() {
+            self.pinned = None;
+            if let buffers @ 1.. = self.session.pinned_buffers().saturating_sub(PINNED_BUFFERS_FREE) {
+                let permit = conn.frame_memory().try_reserve(buffers * READ_BUFFER_BYTES);
+                self.pinned = Some(permit.ok_or(io::Error::from(io::ErrorKind::OutOfMemory))?);
+            }
+        }
         let is_idle = self.session.is_idle();
         if is_idle && socket.head_ticks().is_none() && self.drain_ticks.is_none() {
             return Poll::Pending;

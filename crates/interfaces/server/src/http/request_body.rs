@@ -10,6 +10,8 @@ use hyper::body::Incoming;
 use skein_model::large::CHUNK_BYTES;
 use std::future::poll_fn;
 use std::pin::{Pin, pin};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
 
@@ -34,11 +36,45 @@ pub enum RequestBody {
     /// The body is still arriving over a dedicated connection.
     Arriving(Incoming),
     /// The body is still arriving on an HTTP/2 stream.
-    Http2(Incoming),
+    Http2(Incoming, ReadProgress),
     /// The body arrived with its request, over a shared connection.
     Whole(Bytes),
     /// The body is decompressed as it arrives. The decoder is dropped at the end.
     Compressed(Box<(RequestBody, Option<Decoder>)>),
+}
+
+/// Tracks how many read buffers of an HTTP/2 connection a body's unread frames may keep allocated.
+#[derive(Clone)]
+pub struct ReadProgress {
+    /// The number of buffers in which the connection has received small frames.
+    buffers: Arc<AtomicUsize>,
+    /// That number at the last moment when the body had no unread frames.
+    drained_at: Arc<AtomicUsize>,
+}
+
+impl ReadProgress {
+    pub(crate) fn new(buffers: Arc<AtomicUsize>) -> ReadProgress {
+        ReadProgress { drained_at: Arc::new(buffers.load(Relaxed).into()), buffers }
+    }
+
+    /// An upper bound on the number of buffers that the body holds.
+    pub(crate) fn pinned_buffers(&self) -> usize {
+        self.buffers.load(Relaxed).saturating_sub(self.drained_at.load(Relaxed))
+    }
+
+    fn poll_frame(
+        &self,
+        body: &mut Incoming,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<hyper::Result<Frame<Bytes>>>> {
+        let frame = http_body::Body::poll_frame(Pin::new(body), cx);
+        match frame {
+            Poll::Ready(Some(_)) => _ = self.drained_at.fetch_min(self.buffers.load(Relaxed), Relaxed),
+            // A waiting handler reads the next frame as soon as it arrives.
+            Poll::Pending | Poll::Ready(None) => self.drained_at.store(usize::MAX, Relaxed),
+        }
+        frame
+    }
 }
 
 type BodyError = Box<dyn std::error::Error + Send + Sync>;
@@ -109,7 +145,7 @@ impl http_body::Body for RequestBody {
                 }
                 Poll::Ready(frame.map(|frame| frame.map_err(Into::into)))
             }
-            RequestBody::Http2(body) => Poll::Ready(match ready!(Pin::new(&mut *body).poll_frame(cx)) {
+            RequestBody::Http2(body, progress) => Poll::Ready(match ready!(progress.poll_frame(body, cx)) {
                 // hyper reports a reset with `NO_ERROR` as the end, although the body is truncated.
                 None if !body.is_end_stream() => Some(Err(BodyError::from("the stream was reset"))),
                 Some(Ok(frame)) => Some(Ok(frame.map_data(detach))),
@@ -123,7 +159,7 @@ impl http_body::Body for RequestBody {
 
     fn is_end_stream(&self) -> bool {
         match self {
-            RequestBody::Arriving(body) | RequestBody::Http2(body) => body.is_end_stream(),
+            RequestBody::Arriving(body) | RequestBody::Http2(body, _) => body.is_end_stream(),
             RequestBody::Whole(bytes) => bytes.is_empty(),
             RequestBody::Compressed(body) => body.1.is_none(),
         }
@@ -131,7 +167,7 @@ impl http_body::Body for RequestBody {
 
     fn size_hint(&self) -> SizeHint {
         match self {
-            RequestBody::Arriving(body) | RequestBody::Http2(body) => body.size_hint(),
+            RequestBody::Arriving(body) | RequestBody::Http2(body, _) => body.size_hint(),
             RequestBody::Whole(bytes) => SizeHint::with_exact(bytes.len() as u64),
             RequestBody::Compressed(_) => SizeHint::default(),
         }
@@ -184,7 +220,7 @@ where
     loop {
         let Some(data) = next_data(config, body.as_mut(), received as u64).await? else { break };
         let too_long = limit.bytes_max - received < data.len();
-        if too_long || !permit.try_grow(data.len()) {
+        if too_long || !permit.try_grow_body(data.len()) {
             let refused = if too_long { limit.exceeded() } else { Problem::no_memory_for_request() };
             // Release the partial body now, because other requests may need the memory.
             drop((data, first, gathered, permit));
@@ -283,7 +319,7 @@ impl<'a> Pieces<'a> {
                 self.received += self.unread.len() as u64;
             }
             let data = self.unread.split_to(self.unread.len().min(size - piece.len()));
-            if !permit.try_grow(data.len()) {
+            if !permit.try_grow_body(data.len()) {
                 drop((piece, permit));
                 discard(Pin::new(&mut *self.body)).await;
                 return Err(Problem::no_memory_for_request());

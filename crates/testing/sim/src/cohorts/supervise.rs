@@ -72,7 +72,7 @@ async fn open(inner: &Arc<Inner>, group: RaftGroupId) -> Result<Cohort, String> 
         waiting_max: 1000,
         queue_max: Duration::from_millis(2_500),
         scans_at_once: Arc::new(tokio::sync::Semaphore::new(2)),
-        look_ups: skein_cohort::LookUpPool::new(0),
+        look_ups: skein_cohort::LookUpPool::new(skein_model::memory::MemoryBudget::new(0)),
         change_logs_bytes_max: 1 << 20,
         scans_kept_for: skein_cohort::KEPT_FOR,
         checkpoint_log_bytes: CHECKPOINT_BYTES,

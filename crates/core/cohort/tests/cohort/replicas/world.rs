@@ -175,7 +175,7 @@ impl World {
             waiting_max: 1000,
             queue_max: Duration::from_millis(2_500),
             scans_at_once: Arc::new(tokio::sync::Semaphore::new(2)),
-            look_ups: skein_cohort::LookUpPool::new(0),
+            look_ups: skein_cohort::LookUpPool::new(skein_model::memory::MemoryBudget::new(0)),
             change_logs_bytes_max: 1 << 20,
             scans_kept_for: skein_cohort::KEPT_FOR,
             checkpoint_log_bytes: 16 << 10,

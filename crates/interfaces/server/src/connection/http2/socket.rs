@@ -23,6 +23,7 @@ pub(super) const HEADERS: u8 = 1;
 pub(super) const RST_STREAM: u8 = 3;
 const WINDOW_UPDATE: u8 = 8;
 pub(super) const CONTINUATION: u8 = 9;
+pub(super) const END_STREAM: u8 = 1;
 pub(super) const END_HEADERS: u8 = 4;
 pub(super) const PADDED: u8 = 8;
 pub(super) const PRIORITY: u8 = 32;
@@ -31,6 +32,8 @@ pub(super) const PRIORITY: u8 = 32;
 pub(super) const FRAMES_PER_SECOND_MAX: u32 = 1024;
 /// The number of bytes read before streams run. This bounds what hyper decodes before admission.
 const TURN_BYTES_MAX: usize = 64 << 10;
+/// The approximate size of one of hyper's read buffers.
+pub(super) const READ_BUFFER_BYTES: usize = 16 << 10;
 /// The maximum size of the output buffer.
 const OUTPUT_BYTES_MAX: usize = 64 << 10;
 /// A larger output buffer is charged as growth.
@@ -56,6 +59,11 @@ struct FrameScanner {
     last_stream: u32,
     is_trailers: bool,
     paths: PathGuard,
+    /// The number of read buffers with a small DATA frame. A frame keeps its whole buffer allocated
+    /// until it is read.
+    sparse_buffers: usize,
+    /// The bytes received since the last buffer that was counted.
+    bytes_since_data: usize,
     /// The length of the padding of the current frame.
     padding: usize,
     period_start: Instant,
@@ -107,6 +115,11 @@ impl FrameScanner {
         let [high, middle, low, kind, flags, ..] = self.header;
         self.skip_bytes = u32::from_be_bytes([0, high, middle, low]) as usize;
         (self.header_bytes, self.head_continues, self.padding) = (0, false, 0);
+        self.bytes_since_data += self.header.len() + self.skip_bytes;
+        let is_small = self.skip_bytes < READ_BUFFER_BYTES / 4;
+        if kind == DATA && flags & END_STREAM == 0 && is_small && READ_BUFFER_BYTES <= self.bytes_since_data {
+            (self.sparse_buffers, self.bytes_since_data) = (self.sparse_buffers + 1, 0);
+        }
         if kind == HEADERS {
             let [.., a, b, c, d] = self.header;
             let stream = u32::from_be_bytes([a & 0x7F, b, c, d]);
@@ -159,6 +172,8 @@ impl<S: ByteStream> Socket<S> {
             is_trailers: false,
             paths: PathGuard::default(),
             padding: 0,
+            sparse_buffers: 0,
+            bytes_since_data: 0,
             period_start: Instant::now(),
             resets: 0,
             control_frames: 0,
@@ -169,6 +184,11 @@ impl<S: ByteStream> Socket<S> {
     /// The age of the incomplete header block, if there is one. The caller advances it.
     pub(super) fn head_ticks(&mut self) -> Option<&mut u32> {
         self.frames.head_ticks.as_mut()
+    }
+
+    /// The number of read buffers in which small DATA frames have arrived so far.
+    pub(super) fn sparse_buffers(&self) -> usize {
+        self.frames.sparse_buffers
     }
 
     /// Sends the output of this turn. Returns `false` if some of it must wait for the client.

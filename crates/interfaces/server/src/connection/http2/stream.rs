@@ -7,7 +7,7 @@ use crate::connection::limits::{Busy, Connection, RESPONSE_BYTES_PER_TICK_MIN};
 use crate::http::body::{Body, BrokenOff};
 use crate::http::problem::Problem;
 use crate::http::reply::empty;
-use crate::http::request_body::RequestBody;
+use crate::http::request_body::{ReadProgress, RequestBody};
 use bytes::{Buf, Bytes};
 use futures_util::FutureExt as _;
 use futures_util::future::{AbortHandle, BoxFuture, abortable};
@@ -47,6 +47,8 @@ pub(super) struct Session {
     streams: AtomicUsize,
     window_bytes: AtomicUsize,
     is_closing: AtomicBool,
+    /// The number of read buffers in which small DATA frames have arrived.
+    pub(super) sparse_buffers: Arc<AtomicUsize>,
 }
 
 struct StreamEntry {
@@ -58,8 +60,8 @@ struct StreamEntry {
 
 impl Session {
     pub(super) fn new(conn: Arc<Connection>, spawner: UnboundedSender<BoxFuture<'static, ()>>) -> Self {
-        let (entries, streams, window_bytes, is_closing) = Default::default();
-        Self { conn, spawner, entries, streams, window_bytes, is_closing }
+        let (entries, streams, window_bytes, is_closing, sparse_buffers) = Default::default();
+        Self { conn, spawner, entries, streams, window_bytes, is_closing, sparse_buffers }
     }
 
     pub(super) fn is_idle(&self) -> bool {
@@ -69,6 +71,13 @@ impl Session {
     /// The number of request body bytes that the streams' receive windows can hold.
     pub(super) fn window_bytes(&self) -> usize {
         self.window_bytes.load(Relaxed)
+    }
+
+    /// An upper bound on the number of read buffers that small, unread frames keep allocated.
+    pub(super) fn pinned_buffers(&self) -> usize {
+        let of_stream =
+            |entry: &StreamEntry| Some(entry.stream.upgrade()?.progress.as_ref()?.pinned_buffers());
+        locked(&self.entries).iter().filter_map(of_stream).max().unwrap_or(0)
     }
 
     pub(super) fn reject_new_streams(&self) {
@@ -108,6 +117,7 @@ impl Session {
             session: self.clone(),
             others: self.streams.fetch_add(1, Relaxed),
             window_bytes,
+            progress: (window_bytes != 0).then(|| ReadProgress::new(self.sparse_buffers.clone())),
             unsent_chunks: AtomicUsize::new(0),
             sent_bytes: AtomicUsize::new(0),
             permit: OnceLock::new(),
@@ -128,6 +138,8 @@ struct Stream {
     /// The number of streams that were in progress when this stream arrived.
     others: usize,
     window_bytes: usize,
+    /// `None` if the request has no body.
+    progress: Option<ReadProgress>,
     unsent_chunks: AtomicUsize,
     /// The number of bytes sent since the last slow-reader check.
     sent_bytes: AtomicUsize,
@@ -245,9 +257,9 @@ impl<H: Handler> hyper::service::Service<Request<Incoming>> for StreamService<H>
             if let Some(rejection) = stream.prepare(&mut request) {
                 return stream.finish(rejection, is_head);
             }
-            let request = request.map(|body| match stream.window_bytes {
-                0 => RequestBody::Whole(Bytes::new()),
-                _ => RequestBody::Http2(body),
+            let request = request.map(|body| match stream.progress.clone() {
+                None => RequestBody::Whole(Bytes::new()),
+                Some(progress) => RequestBody::Http2(body, progress),
             });
             let conn = &stream.session.conn;
             let response = handler.handle(conn.port, conn, request).await;

@@ -1,7 +1,7 @@
 //! Tests with raw frames, over an in-memory stream and with a paused clock.
 
 use super::socket::{
-    CONTINUATION, DATA, END_HEADERS, FRAMES_PER_SECOND_MAX, HEADERS, PADDED, PRIORITY, RST_STREAM,
+    CONTINUATION, DATA, END_HEADERS, END_STREAM, FRAMES_PER_SECOND_MAX, HEADERS, PADDED, PRIORITY, RST_STREAM,
 };
 use super::{PREFACE, STREAMS_MAX};
 use crate::config::ServerConfig;
@@ -22,7 +22,6 @@ use tokio::time::{sleep, timeout};
 const SETTINGS: u8 = 4;
 const PING: u8 = 6;
 const GOAWAY: u8 = 7;
-const END_STREAM: u8 = 1;
 const COMPLETE: u8 = END_HEADERS | END_STREAM;
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -212,4 +211,19 @@ async fn a_hash_in_the_path_resets_only_its_stream() {
     }
     client.post(COMPLETE, 7).await;
     assert_eq!(client.completed().await, 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn small_unread_frames_are_charged_for_their_read_buffers() {
+    let mut client = Client::connect(&[]).await;
+    client.post(END_HEADERS, 1).await;
+    for _ in 0..200 {
+        client.send(DATA, 0, 1, b"1").await;
+        client.send(0xEE, 0, 0, &[0; 16 << 10]).await;
+    }
+    sleep(SECOND / 2).await;
+    assert!(150 * (16 << 10) < client.conn.frame_memory().used());
+    client.send(DATA, END_STREAM, 1, b"").await;
+    assert_eq!(client.completed().await, 1);
+    assert!(client.conn.frame_memory().used() < 1 << 20);
 }

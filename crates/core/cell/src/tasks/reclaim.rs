@@ -226,10 +226,10 @@ impl Job for ReclaimSpace {
 
 /// Checkpoints the replica's store, and then runs an operation on the store, using a blocking
 /// thread.
-async fn after_checkpoint(
+async fn after_checkpoint<T: Send + 'static>(
     cohort: &Cohort,
-    work: impl FnOnce() -> Result<(), RowsError> + Send + 'static,
-) -> Result<(), String> {
+    work: impl FnOnce() -> Result<T, RowsError> + Send + 'static,
+) -> Result<T, String> {
     cohort.checkpoint().await.map_err(|error| error.to_string())?;
     let done = skein_storage::in_background(skein_storage::Urgency::Whenever, work).await;
     done.map_err(|error| error.to_string())?.map_err(|error| error.to_string())
@@ -254,19 +254,27 @@ impl PeerState {
         let checkpoint = cohort.checkpoint().await.map_err(|error| error.to_string());
         let before = stats(cohort).await;
         let (keyspaces, trouble) = with_room(due, &before, &drive.space);
+        let done = match checkpoint {
+            Ok(()) if keyspaces.is_empty() && before.blob_bytes == 0 => Ok(None),
+            Ok(()) => {
+                let rows = cohort.rows();
+                // The space that blob files need is known only during the reclaim.
+                let reclaim = move || match rows.reclaim(&keyspaces) {
+                    Err(error) if error.is_full() => Ok(Some(format!(
+                        "deleted data still takes up disk space: {error}; free some space on the drive"
+                    ))),
+                    done => done.map(|()| None),
+                };
+                after_checkpoint(cohort, reclaim).await
+            }
+            Err(error) => Err(error),
+        };
+        let trouble = trouble.or(done.clone().ok().flatten());
         match &trouble {
             Some(why) => self.alerts.raise(AlertKind::NoRoomToReclaim, group, why),
             None => self.alerts.clear(AlertKind::NoRoomToReclaim, group),
         }
         let has_room = trouble.is_none();
-        let done = match checkpoint {
-            Ok(()) if keyspaces.is_empty() && before.blob_bytes == 0 => Ok(()),
-            Ok(()) => {
-                let rows = cohort.rows();
-                after_checkpoint(cohort, move || rows.reclaim(&keyspaces)).await
-            }
-            Err(error) => Err(error),
-        };
         let after = stats(cohort).await;
         let freed = before.total_disk_bytes().saturating_sub(after.total_disk_bytes());
         if let Err(error) = &done {

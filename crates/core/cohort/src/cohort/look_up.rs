@@ -33,7 +33,7 @@ const ROW_WORK: usize = 512;
 /// The granularity of the memory for copies.
 const COPY_PARTS: usize = 1024;
 
-/// The memory pool for slow lookups and for the copies of large writes, shared by all cohorts on a peer.
+/// The memory for slow lookups and for copies of large writes, shared by all cohorts on a peer.
 #[derive(Debug)]
 pub struct LookUpPool {
     /// One permit per KiB.

@@ -251,7 +251,7 @@ impl LsmEngine {
             return stored_value::decode(stored).map(Some).map_err(|e| self.shared.read_error(keyspace, e));
         };
         match self.shared.blob_file(pointer.file).map_or(Ok(None), |file| file.read(&pointer))? {
-            // The blob may have been collected since the lookup. A view is not subject to this race.
+            // The blob may have been collected since the lookup. A view does not have this race.
             None => self.view()?.get(keyspace, key),
             value => Ok(value),
         }

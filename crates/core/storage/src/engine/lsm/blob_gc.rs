@@ -14,6 +14,7 @@ use super::blob_file::BlobFile;
 use super::stored_value::BlobPointer;
 use super::{LsmShared, check, lock};
 use crate::blocking::Pauses;
+use crate::disk::shown;
 use crate::engine::{EngineError, Keyspace, VerifyReport};
 use skein_model::Order;
 use std::collections::BTreeMap;
@@ -78,7 +79,8 @@ impl LsmShared {
                 deferred_bytes += garbage;
             } else if *value_bytes == 0 {
                 self.set_blob_file(file.id, None);
-            } else if may_copy && self.has_room_to_copy(&marks, &mut duplicated) {
+            } else if may_copy && may_duplicate_another(&mut duplicated) {
+                check_free_space(file, file.file_bytes.min(*value_bytes))?;
                 self.set_blob_file(file.id, Some(file.rewrite(&|number| marks.has(number), *value_bytes)?));
                 duplicated.extend(self.blob_file(file.id).as_ref().map(Arc::downgrade));
             } else {
@@ -86,25 +88,6 @@ impl LsmShared {
             }
         }
         Ok(deferred_bytes)
-    }
-
-    /// Whether a file may be rewritten. `duplicated` lists the files whose earlier generations may
-    /// still be on disk, because a view holds them. Waits briefly for such views to end.
-    fn has_room_to_copy(
-        &self,
-        Marks { file, value_bytes, .. }: &Marks,
-        duplicated: &mut Vec<Weak<BlobFile>>,
-    ) -> bool {
-        for _ in 0..50 {
-            duplicated.retain(|file| file.upgrade().is_some_and(|file| file.has_predecessor()));
-            if duplicated.len() < DUPLICATED_FILES_MAX {
-                let needed = file.file_bytes.min(*value_bytes);
-                let free = rustix::fs::statvfs(&file.path).map(|it| it.f_bavail.saturating_mul(it.f_frsize));
-                return 2 * needed <= free.unwrap_or(u64::MAX);
-            }
-            std::thread::sleep(Duration::from_millis(10));
-        }
-        false
     }
 
     /// Marks the live records of these files. Fails if any live pointer has no file. The caller
@@ -148,4 +131,27 @@ impl LsmShared {
             .and_then(|marks| marks.iter().try_for_each(|it| it.file.check_has(&|number| it.has(number))))
             .or_else(|e| check::note_damage(e, report))
     }
+}
+
+/// Whether another file may be rewritten. `duplicated` lists the files whose earlier generations
+/// may still be on disk, because a view holds them. Waits briefly for such views to end.
+fn may_duplicate_another(duplicated: &mut Vec<Weak<BlobFile>>) -> bool {
+    for _ in 0..50 {
+        duplicated.retain(|file| file.upgrade().is_some_and(|file| file.has_predecessor()));
+        if duplicated.len() < DUPLICATED_FILES_MAX {
+            return true;
+        }
+        std::thread::sleep(Duration::from_millis(10));
+    }
+    false
+}
+
+/// Fails if a copy of `bytes` bytes would take more than half of the free space, which the log
+/// needs as well.
+fn check_free_space(file: &BlobFile, bytes: u64) -> Result<(), EngineError> {
+    let free = rustix::fs::statvfs(&file.path).map_or(u64::MAX, |it| it.f_bavail.saturating_mul(it.f_frsize));
+    if free < 2 * bytes {
+        return Err(EngineError::Full { what: format!("a copy of {}", shown(&file.path)) });
+    }
+    Ok(())
 }

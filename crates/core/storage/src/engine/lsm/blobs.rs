@@ -154,7 +154,7 @@ impl<'a> Separator<'a> {
         Separator { shared, writer: None, finished: Vec::new() }
     }
 
-    /// Writes a [separable](is_separable) value in its decoded form, and returns the encoded pointer.
+    /// Writes a decoded, [separable](is_separable) value, and returns the encoded pointer.
     pub(super) fn add(&mut self, key: &[u8], value: &[u8]) -> Result<Bytes, EngineError> {
         let writer = match &mut self.writer {
             Some(writer) => writer,

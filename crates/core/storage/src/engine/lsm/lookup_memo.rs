@@ -1,7 +1,7 @@
 //! Memoises the SSTable lookups of a transaction's read phase until the transaction is applied,
 //! which needs the same rows again.
 //!
-//! Each result belongs to one immutable set of tables, so entries need no invalidation. Newer writes
+//! Each result belongs to one immutable set of tables, so none needs invalidation. Newer writes
 //! are found in the buffers, which are searched first, or in another set of tables. Lookups never
 //! wait: if the memo is locked, they search the tables.
 

@@ -70,11 +70,11 @@ fn a_client_certificate_identifies_a_user() {
         }
         said(&curl.arg(format!("https://{}/orders/1", server.http)).args(args).output().unwrap())
     };
-    assert!(curl("till", &["-XPUT", "-d1"]).starts_with("HTTP/1.1 200"));
-    let read = curl("till", &[]);
+    assert!(curl("till", &["-XPUT", "-d1"]).starts_with("HTTP/2 200"));
+    let read = curl("till", &["--http1.1"]);
     assert!(read.contains("value-by: till"), "{read}");
-    assert!(curl("", &[]).starts_with("HTTP/1.1 401"));
-    let outsider = curl("outsider", &[]);
+    assert!(curl("", &[]).starts_with("HTTP/2 401"));
+    let outsider = curl("outsider", &["--http1.1"]);
     assert!(
         outsider.starts_with("HTTP/1.1 401") && outsider.contains("spiffe://acme/outsider"),
         "{outsider}"

@@ -23,7 +23,7 @@ const CLIENTS: u64 = 8;
 fn whatever_a_kill_meets_acknowledged_writes_stay_and_no_batch_is_half_there() {
     let mut rng = Rng::of_run(20_261_122);
     let root = tempfile::tempdir().unwrap();
-    die_again_and_again(&root.path().join("data"), &mut rng, |_| {});
+    die_again_and_again(&root.path().join("data"), (&FLAGS, 2000), &mut rng, |_| {});
 }
 
 #[test]
@@ -32,18 +32,36 @@ fn whatever_a_power_failure_meets_acknowledged_writes_stay_though_all_that_was_n
     let Some(mut disk) = or_skip("fuse", Mounted::new()) else { return };
     let mut rng = Rng::of_run(20_261_223);
     let mut lost = 0;
-    die_again_and_again(&disk.path().join("data"), &mut rng, |rng| lost += disk.lose_power(rng));
+    die_again_and_again(&disk.path().join("data"), (&FLAGS, 2000), &mut rng, |rng| {
+        lost += disk.lose_power(rng)
+    });
     assert!(0 < lost, "everything was always synced: this test tests too little");
     eprintln!("{lost} sectors and changes of names were lost");
 }
 
+#[test]
+#[cfg(target_os = "linux")]
+#[ignore = "takes ten seconds or more; .ci/run includes it"]
+fn values_in_blob_files_survive_power_failures() {
+    let Some(mut disk) = or_skip("fuse", Mounted::new()) else { return };
+    let (dir, mut rng) = (disk.path().join("data"), Rng::of_run(20_261_229));
+    let flags = ["--solo", "--log-segment", "1MiB", "--checkpoint-every", "1MiB"];
+    die_again_and_again(&dir, (&flags, 16_000), &mut rng, |rng| _ = disk.lose_power(rng));
+    assert_ne!(std::fs::read_dir(dir.join("cohorts/0000000000000001/1/blobs")).unwrap().count(), 0);
+}
+
 /// Repeatedly kills the server, under load and during startup. After each kill, calls `befalls`,
 /// which may damage the disk, and then checks all stored data.
-fn die_again_and_again(dir: &Path, rng: &mut Rng, mut befalls: impl FnMut(&mut Rng)) {
+fn die_again_and_again(
+    dir: &Path,
+    (flags, value_bytes_max): (&[&str], u64),
+    rng: &mut Rng,
+    mut befalls: impl FnMut(&mut Rng),
+) {
     let kills = number_from_environment("SKEIN_KILLS").unwrap_or(4);
-    let mut server = serve_new(&FLAGS, dir);
+    let mut server = serve_new(flags, dir);
 
-    let mut load = Load { value_bytes_max: 2000, ..Load::default() };
+    let mut load = Load { value_bytes_max, ..Load::default() };
     let mut ledger = Ledger::default();
     for round in 0..kills {
         let acks = 30 + rng.below(400);
@@ -51,12 +69,12 @@ fn die_again_and_again(dir: &Path, rng: &mut Rng, mut befalls: impl FnMut(&mut R
         befalls(rng);
         let cut_starts = [0, 0, 1, 3][rng.below(4) as usize];
         for _ in 0..cut_starts {
-            let starting = Starting::spawn(&FLAGS, dir);
+            let starting = Starting::spawn(flags, dir);
             pass(Duration::from_micros(rng.below(60_000)));
             starting.kill();
             befalls(rng);
         }
-        server = Server::start(&FLAGS, dir);
+        server = Server::start(flags, dir);
         settle(&server, &mut ledger, rng);
         let (committed, dead, _) = ledger.counts();
         eprintln!(

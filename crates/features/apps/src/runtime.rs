@@ -5,7 +5,6 @@ mod ages;
 mod attempt;
 mod calls;
 mod dead;
-mod deletions;
 mod dispatcher;
 mod draft;
 mod events;
@@ -58,7 +57,6 @@ struct Runtime {
     pending_attempts: PendingAttempts,
     borrowed_workers: peers::BorrowedWorkers,
     lanes: calls::Lanes,
-    deletions: deletions::PendingDeletions,
     watchers: runs::RunWatchers,
     stats: stats::Stats,
     stopping: watch::Sender<bool>,
@@ -91,7 +89,6 @@ impl Apps {
             pending_attempts,
             borrowed_workers,
             lanes,
-            deletions: deletions::PendingDeletions::default(),
             watchers,
             stats,
             stopping,

@@ -130,7 +130,6 @@ impl Apps {
 
     async fn handle_one(&self, key: EventKey, written: TxClock) -> Handled {
         let (mut carried, mut conflicts) = (Carried::default(), 0);
-        carried.lease = self.await_busy_pool(key.queue).await;
         while conflicts < CONFLICTS_MAX {
             match self.attempt_event(key, written, &mut carried).await {
                 Ok(handled) => return handled,
@@ -147,26 +146,6 @@ impl Apps {
             }
         }
         Handled::Later(later(self.now(), RETRY.start))
-    }
-
-    /// Waits for a worker if the app's built-in workers have a backlog. An event is not kept in
-    /// memory while it waits, so reading the event first would mean reading it twice.
-    ///
-    /// Workflows are excluded, because they may need another version's worker, or none.
-    async fn await_busy_pool(&self, queue: QueueId) -> Option<Lease> {
-        let app = {
-            let state = self.state();
-            let (app, name) = state.apps.owner(queue)?;
-            if app.version.code.is_none() || app.version.manifest.handlers.get(name)?.is_workflow {
-                return None;
-            }
-            app.clone()
-        };
-        let pool = self.pool(&app.name, Some(&app.version));
-        if pool.workers() == 0 || !pool.is_wanted() {
-            return None;
-        }
-        self.await_worker(&app, &pool).await?.ok()
     }
 
     async fn read_event(&self, key: EventKey, written: TxClock) -> Result<Option<StoredEvent>, AppError> {
@@ -281,7 +260,6 @@ impl Apps {
             return Ok(Handled::Later(not_before));
         }
         if self.is_obsolete(&owner, &mut stored.event).await? {
-            drop(held);
             self.commit(vec![stored.deletion()], None, step_deadline()).await?.map_err(|_| Stop::Again)?;
             return Ok(Handled::Gone);
         }
@@ -597,16 +575,8 @@ impl Apps {
                 stored.deletion()
             },
         );
-        let shared = match ops.len() == 1 && matches!(event_outcome, EventOutcome::Complete(_)) {
-            true => self.commit_deletion(stored.key.hash, stored.deletion(), author).await?,
-            false => None,
-        };
         let deadline = step_deadline() + COMMIT_TIME_PER_ROW * ops.len() as u32;
-        let committed = match shared {
-            Some(time) => Ok(time),
-            None => self.commit(ops, author, deadline).await?,
-        };
-        match (committed, &event.place) {
+        match (self.commit(ops, author, deadline).await?, &event.place) {
             (Ok(time), place) => {
                 place.iter().for_each(|place| self.0.watchers.notify(place.run));
                 (stored.time, stored.event) = (time, event);

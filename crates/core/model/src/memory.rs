@@ -209,11 +209,21 @@ impl Permit {
     }
 
     /// Like [`Permit::try_grow`], for a request body. A large body must also fit beside the
-    /// [copies](MemoryBudget::note_copies) of the writes in progress.
+    /// [copies](MemoryBudget::note_copies) of the writes in progress, and leave room for its own.
     pub fn try_grow_body(&mut self, more: usize) -> bool {
-        let BudgetState { used, copies, .. } = &*self.budget.shared;
-        let total = || used.load(Ordering::Relaxed) + copies.load(Ordering::Relaxed) + more;
-        (self.bytes + more <= LARGE_WRITE_BYTES || total() <= self.budget.limit()) && self.try_grow(more)
+        let size = self.bytes + more;
+        if LARGE_WRITE_BYTES < size {
+            let BudgetState { used, answers, copies, limit, .. } = &*self.budget.shared;
+            let [used, answers, copies, limit] =
+                [used, answers, copies, limit].map(|it| it.load(Ordering::Relaxed));
+            // Capped, so that the largest body fits while other requests use a quarter of the
+            // budget. Responses are discounted, because slow readers must not prevent writes.
+            let own_copies = (2 * size).min((limit - limit / 4).saturating_sub(size));
+            if limit < used + more + copies.max(own_copies.saturating_sub(answers)) {
+                return false;
+            }
+        }
+        self.try_grow(more)
     }
 
     /// Resizes a response's permit to `bytes`. Returns `false`, and changes nothing, if the new
@@ -437,5 +447,14 @@ mod tests {
         assert!(body.try_grow_body(LARGE_WRITE_BYTES) && !body.try_grow_body(1));
         drop(copies);
         assert!(body.try_grow_body(32 << 20));
+    }
+
+    #[test]
+    fn waiting_bodies_leave_room_for_copies_but_slow_readers_do_not_prevent_a_write() {
+        let budget = MemoryBudget::new(64 << 20);
+        let body = || budget.try_reserve(0).and_then(|mut it| it.try_grow_body(15 << 20).then_some(it));
+        assert_eq!([body(), body(), body()].map(|it| it.is_some()), [true, true, false]);
+        let _responses = budget.try_reserve_for_answer(32 << 20).unwrap();
+        assert!(body().is_some());
     }
 }

@@ -210,7 +210,8 @@ impl Cohort {
         if horizons.is_empty() {
             return Ok(false);
         }
-        self.raise(&leadership, Rise { horizons, over, ..Rise::default() }, deadline).await?;
+        let frees_space = horizons.iter().any(|(table, to)| table.is_some_and(|it| rows.would_free(it, *to)));
+        self.raise(&leadership, Rise { horizons, over, frees_space, ..Rise::default() }, deadline).await?;
         Ok(true)
     }
 

@@ -28,10 +28,15 @@ fn noise(seed: u64, bytes: usize) -> String {
     (0..bytes).map(|_| digit()).collect()
 }
 
+/// Deletes rows, or writes values that are large enough for blob files.
 fn batch(server: &Server, rows: std::ops::Range<usize>, op: &str) {
+    batch_of(1000, server, rows, op);
+}
+
+fn batch_of(bytes: usize, server: &Server, rows: std::ops::Range<usize>, op: &str) {
     let op = |row: usize| match op {
         "delete" => json!({"table": "t", "key": format!("{row}"), "op": op}),
-        _ => json!({"table": "t", "key": format!("{row}"), "op": op, "value": noise(row as u64, 1000)}),
+        _ => json!({"table": "t", "key": format!("{row}"), "op": op, "value": noise(row as u64, bytes)}),
     };
     let ops = json!(rows.map(op).collect::<Vec<Value>>()).to_string();
     let reply = ask(&server.http, "POST", "/batch-write", &[], ops.as_bytes());
@@ -183,15 +188,37 @@ fn a_full_disk_and_the_space_that_cannot_be_freed_are_reported_until_there_is_ro
         ["--solo", "--init", "--log-segment", "1MiB", "--checkpoint-every", "2MiB", "--disk-reserve", "8MiB"];
     let server = Server::start(&flags, &disk.path("db"));
     put_schema(&server, "table t { id: 3; };");
-    (0..6).for_each(|n| batch(&server, n * 500..(n + 1) * 500, "update"));
+    (0..12).for_each(|n| batch_of(500, &server, n * 500..(n + 1) * 500, "update"));
     batch(&server, 0..500, "delete");
     server.stop();
     let server = Server::start(&flags, &disk.path("db"));
     disk.leave(1 << 20);
+    reports_lack_of_space_until_freed(&server, &disk);
+}
+
+#[test]
+#[ignore = "takes ten seconds or more; .ci/run includes it"]
+fn a_blob_file_that_cannot_be_rewritten_is_reported_until_there_is_room() {
+    let Some(disk) = or_skip("mount", SmallDisk::mount()) else { return };
+    let flags =
+        ["--solo", "--init", "--log-segment", "4MiB", "--checkpoint-every", "2MiB", "--disk-reserve", "8MiB"];
+    let server = Server::start(&flags, &disk.path("db"));
+    put_schema(&server, "table t { id: 3; };");
+    // One batch is flushed into one blob file.
+    batch_of(6000, &server, 0..500, "update");
+    batch(&server, 0..50, "delete");
+    crate::support::within(|| (disk_use(&disk.path("db/cohorts")) > 2_800_000).then_some(()));
+    // The retention horizon must advance although writes are rejected. There is enough space to
+    // compact the trees, but not to copy the blob file.
+    disk.leave(4 << 20);
+    reports_lack_of_space_until_freed(&server, &disk);
+}
+
+fn reports_lack_of_space_until_freed(server: &Server, disk: &SmallDisk) {
     server.raises("disk-full");
-    put_schema(&server, "table t { id: 3; retain: 1s; };");
+    put_schema(server, "table t { id: 3; retain: 1s; };");
     crate::support::within(|| {
-        (reclaim(&server, "POST").status < 500 && server.has_alert("no-room-to-reclaim")).then_some(())
+        (reclaim(server, "POST").status < 500 && server.has_alert("no-room-to-reclaim")).then_some(())
     });
     server.raises("no-room-to-reclaim");
     disk.free();

@@ -229,7 +229,7 @@ impl Proposer {
                 }
                 let _ = request.reply.send(Reply::Stands(TxState::Nothing { given_up: 0 }));
             }
-            Command::Raise(Rise { floor, horizons, over }) => {
+            Command::Raise(Rise { floor, horizons, over, .. }) => {
                 building.floor = building.floor.max(*floor);
                 if sequencer.proposed_ownership().keeps_horizons(*over) {
                     horizons.clear();

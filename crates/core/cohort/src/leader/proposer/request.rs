@@ -113,6 +113,8 @@ pub(crate) struct Rise {
     /// The latest target atlas that is known to be complete. Horizons do not advance while a later
     /// target exists.
     pub(crate) over: u64,
+    /// Whether the new horizons make disk space reclaimable.
+    pub(crate) frees_space: bool,
 }
 
 impl Request {
@@ -196,9 +198,10 @@ impl Request {
     }
 
     /// Whether the request may use the reserved disk space. Such a request is small, and either
-    /// ends a transaction that may have locked rows, or is a table event, which may free space.
+    /// ends a transaction that may have locked rows, or may free space, as a table event does.
     pub(super) fn may_use_reserve(&self) -> bool {
         self.unlocks()
+            || matches!(self.command, Command::Raise(Rise { frees_space: true, .. }))
             || self.transaction().is_some_and(|tx| tx.ops.last().is_some_and(|op| op.table == MARKERS))
     }
 

@@ -87,6 +87,12 @@ pub trait Machine: Send + Sync + 'static {
     /// [`MachineError::Damaged`].
     fn apply(&self, entries: &[CommittedEntry]) -> impl Future<Output = Result<usize, MachineError>> + Send;
 
+    /// Waits until [`Machine::apply`] would not be throttled. Entries are read from the log only
+    /// afterwards, so that a peer's waiting groups do not each hold entries in memory.
+    fn ready(&self) -> impl Future<Output = ()> + Send {
+        std::future::ready(())
+    }
+
     /// Whether this replica, while it is a follower, may apply committed entries with a short delay
     /// without any reader noticing.
     fn may_lag(&self) -> bool {

@@ -376,11 +376,15 @@ impl Machine for RowsMachine {
     }
 
     async fn apply(&self, entries: &[skein_raft::CommittedEntry]) -> Result<usize, MachineError> {
+        self.ready().await;
+        self.apply_now(entries)
+    }
+
+    async fn ready(&self) {
         let room = self.shared.rows().room();
         if let Some(room) = room {
             room.await;
         }
-        self.apply_now(entries)
     }
 
     /// Applying entries may be delayed unless a change log is active or clients are waiting for

@@ -126,6 +126,7 @@ impl<M: Machine> Applier<M> {
             if committed <= next {
                 return Ok(own);
             }
+            self.machine.ready().await;
             let entries = self.engine.log.read(next, committed, READ_BYTES_MAX)?;
             let bytes: usize = entries.iter().map(|entry| entry.bytes().len()).sum();
             let some = LAG_BYTES_MAX * entries.len() as u64 / (bytes as u64).max(1);

@@ -676,7 +676,8 @@ impl Engine for LsmEngine {
     }
 
     fn room(&self) -> Option<Wait> {
-        self.shared.is_behind().then(|| Box::pin(self.shared.clone().room()) as Wait)
+        let must_wait = self.shared.is_behind() && !self.shared.waited.load(Ordering::Relaxed);
+        must_wait.then(|| Box::pin(self.shared.clone().room()) as Wait)
     }
 
     fn get(&self, keyspace: Keyspace, key: &[u8]) -> Result<Option<Bytes>, EngineError> {

@@ -247,6 +247,15 @@ pub struct Transaction {
 }
 
 impl Transaction {
+    /// The total size of the values that the transaction creates or replaces, in bytes.
+    pub fn value_bytes(&self) -> usize {
+        let size = |op: &RowOp| match &op.op {
+            WriteOp::Create(value) | WriteOp::Update(value) => value.bytes.len(),
+            WriteOp::Hold | WriteOp::Delete | WriteOp::Change(_) => 0,
+        };
+        self.ops.iter().map(size).sum()
+    }
+
     /// Returns the same transaction with different operations. The existing operations are not
     /// copied.
     pub fn with_ops(&self, ops: Vec<RowOp>) -> Transaction {

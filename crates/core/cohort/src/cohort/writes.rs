@@ -10,7 +10,7 @@ use crate::rules::ownership::OwnedSlices;
 use crate::rules::recorded::{fingerprint, recorded};
 use skein_model::memory::LARGE_WRITE_BYTES;
 use skein_model::planted::{self, Bug};
-use skein_model::{Expect, Precedes, Refusal, Retain, RowOp, TableId, Transaction, TxClock, TxId, WriteOp};
+use skein_model::{Expect, Precedes, Refusal, Retain, RowOp, TableId, Transaction, TxClock, TxId};
 use skein_storage::rows::Rows;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -36,11 +36,7 @@ impl Cohort {
         let reserves = |op: &RowOp| op.expect.iter().any(|it| matches!(it, Expect::Reserved(_)));
         let mut again = again || tx.ops.iter().any(reserves);
         let (mut first, mut allowance) = (None, Allowance::default());
-        let value_bytes = |op: &RowOp| match &op.op {
-            WriteOp::Create(value) | WriteOp::Update(value) => value.bytes.len(),
-            WriteOp::Hold | WriteOp::Delete | WriteOp::Change(_) => 0,
-        };
-        let (bytes, mut copies) = (tx.ops.iter().map(value_bytes).sum(), None);
+        let (bytes, mut copies) = (tx.value_bytes(), None);
         let tx = Arc::new(tx);
         loop {
             let about = |owned: &OwnedSlices| has_all(owned, &tx, true);

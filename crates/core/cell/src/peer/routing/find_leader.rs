@@ -27,6 +27,9 @@ use tokio::time::Instant;
 /// The timeout doubles each time a host fails to respond, so that a slow leader eventually gets
 /// enough time.
 const TIMEOUT_MIN: Duration = Duration::from_millis(1500);
+/// The additional time for each whole MiB that a request writes. Resending a large write while it
+/// is still in progress would multiply its use of memory and bandwidth.
+const TIMEOUT_PER_MIB: Duration = Duration::from_millis(250);
 /// The initial pause after all hosts have been tried without success. It doubles each time.
 const PAUSE_MIN: Duration = Duration::from_millis(10);
 /// The maximum pause.
@@ -77,6 +80,8 @@ pub(crate) struct RoutedRequest<'a> {
     pub(crate) hosts: &'a [HostId],
     /// The transaction ID, if any. When set, an ambiguous result is reported as an unknown outcome.
     pub(crate) id: Option<&'a TxId>,
+    /// The size of the values that the request writes, in bytes.
+    pub(crate) bytes: usize,
     /// When to give up.
     pub(crate) deadline: Instant,
     /// The reason, if any, that the request may already have been executed.
@@ -144,10 +149,11 @@ impl Leaders {
     where
         F: Future<Output = Attempt<T>>,
     {
-        let RoutedRequest { group, hosts, id, deadline, ambiguous, news: listen } = request;
+        let RoutedRequest { group, hosts, id, bytes, deadline, ambiguous, news: listen } = request;
         let started = Instant::now();
         let mut heard = Attempts { ambiguous, busy: None, last: None };
-        let (mut backoff, mut timeout) = (Backoff::new(PAUSE_MIN, PAUSE_MAX), TIMEOUT_MIN);
+        let mut backoff = Backoff::new(PAUSE_MIN, PAUSE_MAX);
+        let mut timeout = TIMEOUT_MIN + TIMEOUT_PER_MIB * (bytes >> 20) as u32;
         let mut round = Round::new(self.known(group), hosts);
         let mut news = None;
         loop {

@@ -216,8 +216,20 @@ impl Router {
         let (only_once, may_be_done) =
             (matches!(request, RowRequest::WriteInMemory(_)), &AtomicBool::new(ambiguous.is_some()));
         let news = || self.replica(place.group).map(|replica| replica.leader());
-        let routed =
-            RoutedRequest { group: place.group, hosts: &place.hosts, id, deadline, ambiguous, news: &news };
+        let bytes = match request {
+            RowRequest::Write(tx) => tx.value_bytes(),
+            RowRequest::Begin { begin, .. } => begin.tx.value_bytes(),
+            _ => 0,
+        };
+        let routed = RoutedRequest {
+            group: place.group,
+            hosts: &place.hosts,
+            id,
+            bytes,
+            deadline,
+            ambiguous,
+            news: &news,
+        };
         // An attempt may have executed even if its future was dropped, so treat every later attempt
         // as a retry.
         let again = || !first.swap(false, Ordering::Relaxed);

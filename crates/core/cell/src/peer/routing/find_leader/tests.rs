@@ -14,6 +14,7 @@ fn request<'a>(id: Option<&'a TxId>, secs: u64) -> RoutedRequest<'a> {
         hosts: &HOSTS,
         id,
         deadline: Instant::now() + Duration::from_secs(secs),
+        bytes: 0,
         ambiguous: None,
         news: &|| None,
     }
@@ -216,6 +217,7 @@ async fn a_stopping_peer_waits_for_its_successor_but_not_for_a_lost_majority() {
             hosts: &[HostId(1), HostId(2)],
             id: None,
             deadline: began + Duration::from_secs(5),
+            bytes: 0,
             ambiguous: None,
             news: &|| None,
         };
@@ -224,5 +226,21 @@ async fn a_stopping_peer_waits_for_its_successor_but_not_for_a_lost_majority() {
         };
         assert_eq!(leaders.ask(request, attempt).await.is_ok(), is_served);
         assert!(began.elapsed() < 2 * SUCCESSION_WITHIN);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_large_write_is_not_resent_while_it_is_still_being_replicated() {
+    for (bytes, expected) in [(100, 2), (16 << 20, 1)] {
+        let mut attempts = 0;
+        let slow = |_, _| {
+            attempts += 1;
+            async {
+                tokio::time::sleep(Duration::from_secs(2)).await;
+                Attempt::Done(())
+            }
+        };
+        Leaders::new(1).ask(RoutedRequest { bytes, ..request(None, 30) }, slow).await.unwrap();
+        assert_eq!(attempts, expected);
     }
 }

@@ -152,7 +152,9 @@ impl Rows {
         }
         let writes =
             changes.commits.iter().map(|commit| commit.writes.len()).sum::<usize>() + changes.versions.len();
-        let mut out = BytesMut::with_capacity(bytes_of(&changes).min(SHARED_BYTES_MAX));
+        let is_compressed =
+            |write: &Write<'_>| compression::BYTES_MIN <= value_bytes(write) && self.compresses(write.table);
+        let mut out = BytesMut::with_capacity(bytes_of(&changes, is_compressed).min(SHARED_BYTES_MAX));
         let mut rows: Vec<Row> = Vec::with_capacity(writes);
         let mut by_key: HashTable<usize> = HashTable::with_capacity(writes);
         let mut past = PastLookup { rows: self, view: None };
@@ -179,11 +181,13 @@ impl Rows {
             }
             let row =
                 self.row_of(codec::put_head_key(write.table, write.key, &mut out), &mut rows, &mut by_key)?;
-            let mut version = codec::encode_version(time, write.value, &write.info, &mut out);
-            let size = write.value.map_or(0, |value| value.bytes.len());
-            if compression::BYTES_MIN <= size && self.compresses(write.table) {
-                version = codec::compressed(version, size);
-            }
+            let version = if is_compressed(write) {
+                // In `out`, the uncompressed bytes would stay allocated without being accounted.
+                let plain = codec::encode_version(time, write.value, &write.info, &mut BytesMut::new());
+                codec::compressed(plain, value_bytes(write))
+            } else {
+                codec::encode_version(time, write.value, &write.info, &mut out)
+            };
             self.note_table(write.table);
             latest = latest.max(Some(time));
             replays |= rows[row].head.as_ref().is_some_and(|(head, _)| time <= *head);
@@ -472,13 +476,17 @@ fn says_more(new: &[u8], old: &[u8]) -> bool {
 }
 
 /// Approximate size of the encoded changes, without the versions that they supersede.
-fn bytes_of(changes: &Changes<'_>) -> usize {
+fn bytes_of(changes: &Changes<'_>, is_compressed: impl Fn(&Write<'_>) -> bool) -> usize {
     const WRITE: usize = 24;
     const TX: usize = 48;
     let writes = changes.commits.iter().flat_map(|commit| &commit.writes);
     let writes = writes.chain(changes.versions.iter().map(|(_, write)| write));
-    let bytes = writes.map(|w| WRITE + w.key.len() + w.value.map_or(0, |value| value.bytes.len()));
+    let bytes = writes.map(|w| WRITE + w.key.len() + if is_compressed(w) { 0 } else { value_bytes(w) });
     bytes.sum::<usize>() + (changes.commits.len() + changes.records.len()) * TX
+}
+
+fn value_bytes(write: &Write<'_>) -> usize {
+    write.value.map_or(0, |value| value.bytes.len())
 }
 
 impl Row {

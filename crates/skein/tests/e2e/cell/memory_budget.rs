@@ -51,6 +51,12 @@ fn imports_index_builds_uploads_and_backups_stay_within_the_budget() {
     check("the uploads");
     back_up(&peer, &[&manual]);
     check("the backup");
+    peer.command(&["table", "create", "packed", "--compress", "zstd"]);
+    for key in 0..300 {
+        let path = format!("/packed/{key}");
+        assert_eq!(ask(http, "PUT", &path, &[("Content-Type", "a/b")], &vec![7; 1 << 20]).status, 200);
+    }
+    check("the writes to a compressed table");
 }
 
 #[test]

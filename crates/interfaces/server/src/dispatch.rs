@@ -13,7 +13,7 @@ use crate::http::headers::{RequestHeaders, SERVER_TX_CLOCK, X_REQUEST_ID, clip, 
 use crate::http::params::{Place, RawParams, key_bytes};
 use crate::http::problem::{HttpResult, Kind, Problem};
 use crate::http::reply::{empty, number_value};
-use crate::http::request_body::{RequestBody, discard};
+use crate::http::request_body::{RequestBody, UnreadBody, discard};
 use crate::http::route::{Label, Needs, Port, Verb};
 use crate::http::rows::RowName;
 use crate::http::{caching, encoding, origin, strict};
@@ -151,6 +151,9 @@ async fn skip_body(parts: &Parts, body: &mut RequestBody, response: &mut Respons
     }
     if !body.is_end_stream() {
         response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+        if parts.version == http::Version::HTTP_2 {
+            response.extensions_mut().insert(UnreadBody::take(body));
+        }
     }
 }
 

@@ -10,8 +10,8 @@ use hyper::body::Incoming;
 use skein_model::large::CHUNK_BYTES;
 use std::future::poll_fn;
 use std::pin::{Pin, pin};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
 
@@ -358,6 +358,17 @@ pub(crate) async fn discard<B: http_body::Body<Data = Bytes>>(mut body: Pin<&mut
     };
     // Ignore a timeout, because the connection is closed either way.
     let _ = tokio::time::timeout(DISCARD_TIME_MAX, all).await;
+}
+
+/// A response extension that holds the rest of a rejected HTTP/2 request. Dropping it resets the
+/// stream, and curl discards a response that is immediately followed by a reset.
+#[derive(Clone)]
+pub(crate) struct UnreadBody(#[expect(dead_code, reason = "only dropped")] Arc<Mutex<RequestBody>>);
+
+impl UnreadBody {
+    pub(crate) fn take(body: &mut RequestBody) -> UnreadBody {
+        UnreadBody(Arc::new(Mutex::new(std::mem::replace(body, RequestBody::Whole(Bytes::new())))))
+    }
 }
 
 fn slow(received: u64) -> Box<Problem> {

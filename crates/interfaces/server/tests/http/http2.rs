@@ -96,3 +96,27 @@ fn each_stream_authenticates_separately() {
         }
     });
 }
+
+#[test]
+fn a_rejected_upload_is_reset_only_after_the_client_had_time_to_read_the_response() {
+    use std::io::{Read as _, Write as _};
+    const HEADERS: u8 = 1;
+    const RST_STREAM: u8 = 3;
+    let server = Running::solo();
+    let mut socket = std::net::TcpStream::connect(server.data).unwrap();
+    socket.set_read_timeout(Some(PATIENCE)).unwrap();
+    socket.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0").unwrap();
+    // `POST /` with `Expect: 100-continue`, so the server responds without reading the body.
+    let head = b"\x83\x86\x84\x01\x09localhost\x00\x06expect\x0c100-continue";
+    let began = std::time::Instant::now();
+    socket.write_all(&[&[0, 0, head.len() as u8, HEADERS, 4, 0, 0, 0, 1][..], head].concat()).unwrap();
+    let mut kinds = std::iter::repeat_with(|| {
+        let mut header = [0; 9];
+        socket.read_exact(&mut header).unwrap();
+        socket.read_exact(&mut vec![0; usize::from(u16::from_be_bytes([header[1], header[2]]))]).unwrap();
+        header[3]
+    })
+    .take(20);
+    assert!(kinds.any(|kind| kind == HEADERS) && kinds.any(|kind| kind == RST_STREAM));
+    assert!(1 <= began.elapsed().as_secs());
+}

@@ -7,7 +7,7 @@ use crate::connection::limits::{Busy, Connection, RESPONSE_BYTES_PER_TICK_MIN};
 use crate::http::body::{Body, BrokenOff};
 use crate::http::problem::Problem;
 use crate::http::reply::empty;
-use crate::http::request_body::{ReadProgress, RequestBody};
+use crate::http::request_body::{ReadProgress, RequestBody, UnreadBody};
 use bytes::{Buf, Bytes};
 use futures_util::FutureExt as _;
 use futures_util::future::{AbortHandle, BoxFuture, abortable};
@@ -37,6 +37,8 @@ const HEADERS_MAX: usize = 100;
 const SMALL_BODY_BYTES: usize = 16 << 10;
 /// How long a reset stream may take to release its response before the connection closes, in ticks.
 const RESET_TICKS: u32 = 8;
+/// How long a stream with an unread body stays open, so that the client can read the response.
+const LINGER: Duration = Duration::from_secs(1);
 
 /// The state that the streams of one connection share.
 pub(super) struct Session {
@@ -202,6 +204,10 @@ impl Stream {
         // An unread body ends only its own stream, but failed authentication ends the connection.
         if response.headers_mut().remove(CONNECTION).is_some() && status == StatusCode::UNAUTHORIZED {
             self.session.conn.drain();
+        }
+        if let Some(body) = response.extensions_mut().remove::<UnreadBody>() {
+            let held = (body, self.clone());
+            self.session.spawn(Box::pin(tokio::time::sleep(LINGER).map(move |()| drop(held))));
         }
         if matches!(status, StatusCode::NO_CONTENT | StatusCode::NOT_MODIFIED) {
             *response.body_mut() = Body::empty();

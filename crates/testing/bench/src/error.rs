@@ -52,6 +52,11 @@ pub enum BenchError {
         #[source]
         source: io::Error,
     },
+    /// No request of any run succeeded.
+    #[error(
+        "every request failed; check --table, that --value-bytes matches the stored values, and SKEIN_TOKEN"
+    )]
+    AllFailed,
     /// A load generator thread exited early. Its results are missing, so the run is invalid.
     #[error("a load thread ended early, so its results are missing")]
     LostThread,

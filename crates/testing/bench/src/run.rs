@@ -19,8 +19,8 @@ use std::path::Path;
 /// Runs the workloads in `args` against a Skein server or cell. Prints a table row after each run.
 /// With `--json`, also writes a file at the end.
 ///
-/// Failed requests are counted in the results and do not cause an error. An error means that a run
-/// produced no result. In that case, the rows already printed remain valid, but no JSON is written.
+/// Failed requests are counted in the results, and cause an error only if no request succeeded.
+/// After any other error, the rows already printed remain valid, but no JSON is written.
 pub fn run(args: BenchArgs) -> LocalBoxFuture<'static, Result<(), BenchError>> {
     Box::pin(run_all(args))
 }
@@ -42,15 +42,20 @@ async fn run_all(args: BenchArgs) -> Result<(), BenchError> {
             let mut cell = CellTarget::new(&args.urls, &args.table);
             let (peers, cohorts) = cell.look().await?;
             if 1 < peers && !args.direct {
-                run_load(&args.load, &cell, "cell", &args.dir).await?;
-                return Ok(());
+                return check_measured(&run_load(&args.load, &cell, "cell", &args.dir).await?);
             }
             servers = servers.of_cohorts(cohorts);
         }
     }
     let servers = servers.with_protocol(args.protocol, args.connections);
-    run_load(&args.load, &servers, "skein", &args.dir).await?;
-    Ok(())
+    check_measured(&run_load(&args.load, &servers, "skein", &args.dir).await?)
+}
+
+fn check_measured(reports: &[Report]) -> Result<(), BenchError> {
+    match reports.iter().all(|report| report.ops == 0 && !report.errors.is_empty()) {
+        true => Err(BenchError::AllFailed),
+        false => Ok(()),
+    }
 }
 
 /// Runs `load` against `target`, labelled `system` in the output. The `fsync` workload creates its

@@ -86,3 +86,11 @@ async fn a_result_file_that_cannot_be_written_is_named() {
     let error = skein_bench::run(args).await.unwrap_err().to_string();
     assert!(error.contains("no/such/dir.json"), "{error}");
 }
+
+#[tokio::test]
+async fn a_run_in_which_every_request_fails_is_an_error() {
+    let server = HelloServer::start("\"abc\"".into()).unwrap();
+    let mut args = args(&["--direct", "--workload", "get", "--ops", "5", "--warmup", "0s"]);
+    args.urls = vec![format!("http://{}", server.address())];
+    assert!(matches!(skein_bench::run(args).await, Err(BenchError::AllFailed)));
+}

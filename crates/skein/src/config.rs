@@ -299,7 +299,7 @@ impl CheckedConfig {
 
     /// The scheme of the URLs that the server prints.
     pub fn scheme(&self) -> &'static str {
-        if self.needs_https() { "https" } else { "http" }
+        if self.needs_https() || self.https.is_some() { "https" } else { "http" }
     }
 }
 
@@ -502,6 +502,14 @@ impl Config {
                 Bytes(memory.budget),
                 Bytes(available.bytes),
                 Bytes(BUDGET_BYTES_MIN)
+            )));
+        }
+        // On other systems, the amount of RAM is only assumed.
+        if available.bytes.max(BUDGET_BYTES_MIN) < memory.budget && cfg!(target_os = "linux") {
+            return Err(ConfigError::Value(format!(
+                "memory ({}) exceeds the RAM of this machine ({}); lower the setting",
+                Bytes(memory.budget),
+                Bytes(available.bytes)
             )));
         }
         let segment = self.log_segment;

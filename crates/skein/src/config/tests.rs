@@ -227,6 +227,7 @@ fn a_memory_budget_above_the_limit_of_the_container_is_an_error() {
     let check = |text| file(text).unwrap().check(container).map(|_| ());
     assert!(check("memory = '256MiB'").is_ok());
     assert!(message(check("memory = '257MiB'")).contains("exceeds the limit of this container"));
+    assert_eq!(file("memory = '9GiB'").unwrap().check(MACHINE).is_err(), cfg!(target_os = "linux"));
 }
 
 #[test]

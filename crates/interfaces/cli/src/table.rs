@@ -327,7 +327,7 @@ fn outcome(table: &str, body: &ReclaimBody, now: SystemTime) -> String {
             }
             Some(_) => {
                 "a running scan, a new leader or clock uncertainty temporarily prevents this space from \
-                 being freed"
+                 being freed; after a restart, this can last for an hour"
                     .to_owned()
             }
             None => "the table is configured to retain them forever".to_owned(),

@@ -214,7 +214,8 @@ impl Problem {
     /// The memory budget has no room for a response.
     pub fn no_memory_for_answer() -> Box<Problem> {
         Problem::overloaded(
-            "The server has reached its memory limit for responses. Retry later.",
+            "The server has reached its memory limit for responses, or this user's share of it. Retry later, \
+             close some watches or scans, or raise --memory.",
             Duration::from_secs(1),
         )
     }

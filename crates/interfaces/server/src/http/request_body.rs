@@ -30,6 +30,9 @@ const PIECE_BYTES_TRUSTED: usize = CHUNK_BYTES;
 const DISCARD_BYTES_MAX: usize = 128 << 20;
 /// The time limit for discarding a body.
 const DISCARD_TIME_MAX: Duration = Duration::from_secs(5);
+/// The limits for discarding an HTTP/2 body after its response, also for unauthenticated clients.
+const LINGER_BYTES_MAX: usize = 1 << 20;
+const LINGER_TIME_MAX: Duration = Duration::from_secs(1);
 
 /// The body of a request.
 pub enum RequestBody {
@@ -345,9 +348,17 @@ async fn next_frame<B: http_body::Body>(mut body: Pin<&mut B>) -> Option<Result<
 /// Reads and discards the rest of a body, up to a limit. Most clients read the response only after
 /// they have sent the whole request. If the server closed the connection before then, they would
 /// see a connection error instead of the reason for the rejection.
-pub(crate) async fn discard<B: http_body::Body<Data = Bytes>>(mut body: Pin<&mut B>) {
+pub(crate) async fn discard<B: http_body::Body<Data = Bytes>>(body: Pin<&mut B>) {
+    discard_within(body, DISCARD_BYTES_MAX, DISCARD_TIME_MAX).await;
+}
+
+async fn discard_within<B: http_body::Body<Data = Bytes>>(
+    mut body: Pin<&mut B>,
+    bytes: usize,
+    time: Duration,
+) {
     let all = async {
-        let mut left = DISCARD_BYTES_MAX;
+        let mut left = bytes;
         while let Some(Ok(frame)) = next_frame(body.as_mut()).await {
             let len = frame.data_ref().map_or(0, Bytes::len);
             match left.checked_sub(len) {
@@ -357,17 +368,24 @@ pub(crate) async fn discard<B: http_body::Body<Data = Bytes>>(mut body: Pin<&mut
         }
     };
     // Ignore a timeout, because the connection is closed either way.
-    let _ = tokio::time::timeout(DISCARD_TIME_MAX, all).await;
+    let _ = tokio::time::timeout(time, all).await;
 }
 
 /// A response extension that holds the rest of a rejected HTTP/2 request. Dropping it resets the
 /// stream, and curl discards a response that is immediately followed by a reset.
 #[derive(Clone)]
-pub(crate) struct UnreadBody(#[expect(dead_code, reason = "only dropped")] Arc<Mutex<RequestBody>>);
+pub(crate) struct UnreadBody(Arc<Mutex<RequestBody>>);
 
 impl UnreadBody {
     pub(crate) fn take(body: &mut RequestBody) -> UnreadBody {
         UnreadBody(Arc::new(Mutex::new(std::mem::replace(body, RequestBody::Whole(Bytes::new())))))
+    }
+
+    /// Gives the client time to read the response. Frames are discarded meanwhile, because they
+    /// would otherwise hold read buffers and the connection's receive window.
+    pub(crate) async fn linger(self) {
+        let Some(Ok(body)) = Arc::into_inner(self.0).map(Mutex::into_inner) else { return };
+        discard_within(pin!(body), LINGER_BYTES_MAX, LINGER_TIME_MAX).await;
     }
 }
 

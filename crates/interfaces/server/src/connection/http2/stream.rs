@@ -37,8 +37,6 @@ const HEADERS_MAX: usize = 100;
 const SMALL_BODY_BYTES: usize = 16 << 10;
 /// How long a reset stream may take to release its response before the connection closes, in ticks.
 const RESET_TICKS: u32 = 8;
-/// How long a stream with an unread body stays open, so that the client can read the response.
-const LINGER: Duration = Duration::from_secs(1);
 
 /// The state that the streams of one connection share.
 pub(super) struct Session {
@@ -206,8 +204,8 @@ impl Stream {
             self.session.conn.drain();
         }
         if let Some(body) = response.extensions_mut().remove::<UnreadBody>() {
-            let held = (body, self.clone());
-            self.session.spawn(Box::pin(tokio::time::sleep(LINGER).map(move |()| drop(held))));
+            let stream = self.clone();
+            self.session.spawn(Box::pin(body.linger().map(move |()| drop(stream))));
         }
         if matches!(status, StatusCode::NO_CONTENT | StatusCode::NOT_MODIFIED) {
             *response.body_mut() = Body::empty();

@@ -153,7 +153,9 @@ impl Leaders {
         let started = Instant::now();
         let mut heard = Attempts { ambiguous, busy: None, last: None };
         let mut backoff = Backoff::new(PAUSE_MIN, PAUSE_MAX);
-        let mut timeout = TIMEOUT_MIN + TIMEOUT_PER_MIB * (bytes >> 20) as u32;
+        // A large write must leave time for another attempt, in case the leader has failed.
+        let longest = (deadline.saturating_duration_since(started) / 2).max(TIMEOUT_MIN);
+        let mut timeout = longest.min(TIMEOUT_MIN + TIMEOUT_PER_MIB * (bytes >> 20) as u32);
         let mut round = Round::new(self.known(group), hosts);
         let mut news = None;
         loop {

@@ -244,3 +244,11 @@ async fn a_large_write_is_not_resent_while_it_is_still_being_replicated() {
         assert_eq!(attempts, expected);
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_large_write_fails_over_from_a_silent_leader() {
+    let attempt = |host, _| async move {
+        if host == HOSTS[0] { std::future::pending().await } else { Attempt::Done(()) }
+    };
+    Leaders::new(1).ask(RoutedRequest { bytes: 32 << 20, ..request(None, 5) }, attempt).await.unwrap();
+}

@@ -216,9 +216,9 @@ impl Permit {
             let BudgetState { used, answers, copies, limit, .. } = &*self.budget.shared;
             let [used, answers, copies, limit] =
                 [used, answers, copies, limit].map(|it| it.load(Ordering::Relaxed));
-            // Capped, so that the largest body fits while other requests use a quarter of the
-            // budget. Responses are discounted, because slow readers must not prevent writes.
-            let own_copies = (2 * size).min((limit - limit / 4).saturating_sub(size));
+            // Capped so that two such bodies fit, or two peers that forward to each other would
+            // both refuse. Responses are discounted, because slow readers must not prevent writes.
+            let own_copies = (2 * size).min((limit - limit / 16).saturating_sub(2 * size));
             if limit < used + more + copies.max(own_copies.saturating_sub(answers)) {
                 return false;
             }
@@ -452,7 +452,7 @@ mod tests {
     #[test]
     fn waiting_bodies_leave_room_for_copies_but_slow_readers_do_not_prevent_a_write() {
         let budget = MemoryBudget::new(64 << 20);
-        let body = || budget.try_reserve(0).and_then(|mut it| it.try_grow_body(15 << 20).then_some(it));
+        let body = || budget.try_reserve(0).and_then(|mut it| it.try_grow_body(17 << 20).then_some(it));
         assert_eq!([body(), body(), body()].map(|it| it.is_some()), [true, true, false]);
         let _responses = budget.try_reserve_for_answer(32 << 20).unwrap();
         assert!(body().is_some());

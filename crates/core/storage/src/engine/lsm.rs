@@ -489,7 +489,8 @@ impl LsmShared {
 
     /// Blocks the thread until there is space or the maximum write stall time has elapsed.
     fn wait_for_room(&self) -> Result<(), EngineError> {
-        if self.has_room()? || self.waited.swap(false, Ordering::Relaxed) {
+        let has_waited = self.waited.swap(false, Ordering::Relaxed);
+        if self.has_room()? || has_waited {
             return Ok(());
         }
         blocking_here(|| {

@@ -164,7 +164,7 @@ impl PeerState {
                 Some(RebuildWait::For(what)) => {
                     format!("the replica will be rebuilt from the other replicas; waiting for {what}")
                 }
-                None if self.votes(*group) => {
+                None if self.is_rebuilt(*group) => {
                     let took = case.since.elapsed();
                     tracing::info!(%group, ?took, "the replica has been rebuilt");
                     return false;
@@ -216,6 +216,13 @@ impl PeerState {
     /// Whether the local replica is a voter, or is not meant to be one.
     pub(crate) fn votes(&self, group: RaftGroupId) -> bool {
         self.group_status(group).is_some_and(|status| is_voter(&status))
+            || !self.hosts(group).contains(&self.me().host)
+    }
+
+    /// Like [`Self::votes`], but the promotion must be complete. A joint configuration still needs
+    /// a majority of the old voters, so the group would not yet survive the loss of another peer.
+    fn is_rebuilt(&self, group: RaftGroupId) -> bool {
+        self.group_status(group).is_some_and(|status| is_voter(&status) && !status.changing)
             || !self.hosts(group).contains(&self.me().host)
     }
 

@@ -204,10 +204,10 @@ fn a_blob_file_that_cannot_be_rewritten_is_reported_until_there_is_room() {
         ["--solo", "--init", "--log-segment", "4MiB", "--checkpoint-every", "2MiB", "--disk-reserve", "8MiB"];
     let server = Server::start(&flags, &disk.path("db"));
     put_schema(&server, "table t { id: 3; };");
-    // One batch is flushed into one blob file.
+    // Delete only after the flush, so that live and deleted values share one blob file.
     batch_of(6000, &server, 0..500, "update");
-    batch(&server, 0..50, "delete");
     crate::support::within(|| (disk_use(&disk.path("db/cohorts")) > 2_800_000).then_some(()));
+    batch(&server, 0..50, "delete");
     // The retention horizon must advance although writes are rejected. There is enough space to
     // compact the trees, but not to copy the blob file.
     disk.leave(4 << 20);

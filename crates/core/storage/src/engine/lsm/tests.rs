@@ -5,7 +5,7 @@ mod model;
 use super::*;
 use std::collections::BTreeMap;
 use std::ops::Bound;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 type Entries = BTreeMap<Bytes, Bytes>;
 

@@ -3,7 +3,7 @@
 
 use crate::data_dir::{CONFIG_FILE, TLS_DIR};
 use crate::joined::Joined;
-use crate::memory::{Available, BUDGET_BYTES_MIN, Split};
+use crate::memory::{Available, BUDGET_BYTES_MIN, LimitSource, Split};
 use crate::serve_args::{Find, LogFormat, Settings};
 use serde::Deserialize;
 use skein_api::peer_names;
@@ -495,21 +495,18 @@ impl Config {
                 Bytes(BUDGET_BYTES_MIN)
             ))
         })?;
-        if available.by_cgroup && available.bytes < memory.budget {
+        if available.source != LimitSource::Assumed && available.bytes < memory.budget {
+            let (limit, remedy) = if available.source == LimitSource::Cgroup {
+                ("the limit of this container or control group", "raise the limit")
+            } else {
+                ("the RAM of this machine", "add RAM")
+            };
             return Err(ConfigError::Value(format!(
-                "memory ({}) exceeds the limit of this container or control group ({}), so the kernel \
-                 would kill the server; lower the setting (the minimum is {}), or raise the limit",
+                "memory ({}) exceeds {limit} ({}), so the kernel would kill the server; lower the \
+                 setting (the minimum is {}), or {remedy}",
                 Bytes(memory.budget),
                 Bytes(available.bytes),
                 Bytes(BUDGET_BYTES_MIN)
-            )));
-        }
-        // On other systems, the amount of RAM is only assumed.
-        if available.bytes.max(BUDGET_BYTES_MIN) < memory.budget && cfg!(target_os = "linux") {
-            return Err(ConfigError::Value(format!(
-                "memory ({}) exceeds the RAM of this machine ({}); lower the setting",
-                Bytes(memory.budget),
-                Bytes(available.bytes)
             )));
         }
         let segment = self.log_segment;

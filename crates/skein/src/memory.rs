@@ -23,18 +23,30 @@ const RAM_BYTES_UNKNOWN: u64 = 2 << 30;
 pub struct Available {
     /// Physical RAM or the cgroup limit, whichever is lower, in bytes.
     pub bytes: u64,
-    /// Whether a control group set the limit.
-    pub by_cgroup: bool,
+    /// Where `bytes` comes from.
+    pub source: LimitSource,
+}
+
+/// The source of a memory limit.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum LimitSource {
+    /// The machine's physical RAM.
+    Ram,
+    /// The limit of a control group.
+    Cgroup,
+    /// A default, because the system reports neither its RAM nor a cgroup limit.
+    Assumed,
 }
 
 impl Available {
     /// Reads the limits from the system. `root` is `/`, or a directory with test data.
     pub fn detect(root: &Path) -> Available {
-        let ram = machine::ram_bytes(root).unwrap_or(RAM_BYTES_UNKNOWN);
-        match machine::group_limit(root) {
-            Some(limit) if limit < ram => Available { bytes: limit, by_cgroup: true },
-            _ => Available { bytes: ram, by_cgroup: false },
-        }
+        let (bytes, source) = match (machine::ram_bytes(root), machine::group_limit(root)) {
+            (ram, Some(limit)) if ram.is_none_or(|ram| limit < ram) => (limit, LimitSource::Cgroup),
+            (Some(ram), _) => (ram, LimitSource::Ram),
+            (None, _) => (RAM_BYTES_UNKNOWN, LimitSource::Assumed),
+        };
+        Available { bytes, source }
     }
 }
 
@@ -91,7 +103,14 @@ mod tests {
     #[test]
     fn without_a_control_group_the_machine_s_ram_counts() {
         let root = machine(&[("proc/meminfo", "MemTotal:        8388608 kB\nMemFree: 1 kB\n")]);
-        assert_eq!(Available::detect(root.path()), Available { bytes: 8 * GIB, by_cgroup: false });
+        assert_eq!(Available::detect(root.path()), Available { bytes: 8 * GIB, source: LimitSource::Ram });
+    }
+
+    #[test]
+    fn without_meminfo_the_limit_comes_from_the_control_group_or_is_assumed() {
+        let root = machine(&[("proc/self/cgroup", "0::/\n"), ("sys/fs/cgroup/memory.max", "4294967296\n")]);
+        assert_eq!(Available::detect(root.path()), Available { bytes: 4 * GIB, source: LimitSource::Cgroup });
+        assert_eq!(Available::detect(machine(&[]).path()).source, LimitSource::Assumed);
     }
 
     #[test]
@@ -102,7 +121,7 @@ mod tests {
             ("sys/fs/cgroup/system.slice/memory.max", "1073741824\n"),
             ("sys/fs/cgroup/system.slice/skein.service/memory.max", "max\n"),
         ]);
-        assert_eq!(Available::detect(root.path()), Available { bytes: GIB, by_cgroup: true });
+        assert_eq!(Available::detect(root.path()), Available { bytes: GIB, source: LimitSource::Cgroup });
     }
 
     #[test]
@@ -112,7 +131,7 @@ mod tests {
             ("proc/self/cgroup", "5:cpu,cpuacct:/x\n4:memory:/docker/0123\n"),
             ("sys/fs/cgroup/memory/memory.limit_in_bytes", "2147483648\n"),
         ]);
-        assert_eq!(Available::detect(root.path()), Available { bytes: 2 * GIB, by_cgroup: true });
+        assert_eq!(Available::detect(root.path()), Available { bytes: 2 * GIB, source: LimitSource::Cgroup });
     }
 
     #[test]
@@ -122,12 +141,12 @@ mod tests {
             ("proc/self/cgroup", "4:memory:/\n"),
             ("sys/fs/cgroup/memory/memory.limit_in_bytes", "9223372036854771712\n"),
         ]);
-        assert_eq!(Available::detect(root.path()), Available { bytes: 8 * GIB, by_cgroup: false });
+        assert_eq!(Available::detect(root.path()), Available { bytes: 8 * GIB, source: LimitSource::Ram });
     }
 
     #[test]
     fn the_parts_add_up_to_the_budget_and_hold_a_full_batch() {
-        let available = Available { bytes: 8 * GIB, by_cgroup: false };
+        let available = Available { bytes: 8 * GIB, source: LimitSource::Ram };
         for memory in ["25%", "100%", "128MiB", "200MiB", "3GiB"] {
             let split = Split::of(memory.parse().unwrap(), available).unwrap();
             let parts = split.cache + split.write_buffer + split.requests;
@@ -144,7 +163,7 @@ mod tests {
 
     #[test]
     fn too_few_bytes_are_refused_and_a_share_of_too_little_is_raised() {
-        let tiny = Available { bytes: 256 << 20, by_cgroup: true };
+        let tiny = Available { bytes: 256 << 20, source: LimitSource::Cgroup };
         assert_eq!(Split::of(Memory::Bytes(Bytes(BUDGET_BYTES_MIN - 1)), tiny), None);
         assert_eq!(Split::of(Memory::Percent(25), tiny).unwrap().budget, BUDGET_BYTES_MIN);
     }

@@ -12,7 +12,7 @@ use crate::data_dir::{
 };
 use crate::features::{self, FeatureSettings};
 use crate::joined::Joined;
-use crate::memory::{self, Available};
+use crate::memory::{self, Available, LimitSource};
 use crate::serve_args::{ServeArgs, Settings};
 use crate::supervisor::{self, ReadyFile};
 use crate::tickets::Ticket;
@@ -545,7 +545,11 @@ fn welcome(
         Access::ThisMachine | Access::Users => "",
     };
     let memory = config.memory;
-    let of = if config.available.by_cgroup { "this control group's" } else { "this machine's" };
+    let of = match config.available.source {
+        LimitSource::Ram => "this machine's",
+        LimitSource::Cgroup => "this control group's",
+        LimitSource::Assumed => "an assumed",
+    };
     format!(
         "skein {version}{solo}\n  host       {host}, cell {cell}\n  directory  {dir}\n  rows       {scheme}://{http}{open}\n  \
          peers      {peers}\n  admin      {scheme}://{admin}\n  console    {scheme}://{admin}/console/\n  \

@@ -50,7 +50,7 @@ pub enum ShareKind {
 struct ShareState {
     kind: ShareKind,
     used: AtomicUsize,
-    answers: AtomicUsize,
+    responses: AtomicUsize,
     is_overdrawn: AtomicBool,
 }
 
@@ -71,7 +71,7 @@ impl ShareState {
 struct BudgetState {
     used: AtomicUsize,
     /// The number of bytes currently reserved for responses.
-    answers: AtomicUsize,
+    responses: AtomicUsize,
     limit: AtomicUsize,
     /// See [`MemoryBudget::note_copies`].
     copies: AtomicUsize,
@@ -84,10 +84,10 @@ struct BudgetState {
 impl MemoryBudget {
     /// Creates a budget of `limit` bytes.
     pub fn new(limit: usize) -> Self {
-        let (used, answers, limit) = (AtomicUsize::new(0), AtomicUsize::new(0), AtomicUsize::new(limit));
+        let (used, responses, limit) = (AtomicUsize::new(0), AtomicUsize::new(0), AtomicUsize::new(limit));
         let (copies, is_overdrawn, overdrafts) = Default::default();
         Self {
-            shared: Arc::new(BudgetState { used, answers, limit, copies, is_overdrawn, overdrafts }),
+            shared: Arc::new(BudgetState { used, responses, limit, copies, is_overdrawn, overdrafts }),
             share: None,
         }
     }
@@ -95,8 +95,8 @@ impl MemoryBudget {
     /// Creates an empty share of this budget. Reservations made through the share or its clones
     /// count against both the share and the budget.
     pub fn share(&self, kind: ShareKind) -> Self {
-        let (used, answers, is_overdrawn) = Default::default();
-        let share = ShareState { kind, used, answers, is_overdrawn };
+        let (used, responses, is_overdrawn) = Default::default();
+        let share = ShareState { kind, used, responses, is_overdrawn };
         Self { shared: self.shared.clone(), share: Some(Arc::new(share)) }
     }
 
@@ -179,29 +179,29 @@ pub struct Permit {
 impl Permit {
     /// Reserves `more` additional bytes. Returns `false`, and changes nothing, if they do not fit.
     pub fn try_grow(&mut self, more: usize) -> bool {
-        let BudgetState { used, answers, limit, .. } = &*self.budget.shared;
+        let BudgetState { used, responses, limit, .. } = &*self.budget.shared;
         let limit = limit.load(Ordering::Relaxed);
-        let (mut used_max, mut answers_max) = (limit, limit / 2);
+        let (mut used_max, mut responses_max) = (limit, limit / 2);
         if let Some(share) = &self.budget.share {
             let held = |count: &AtomicUsize| count.load(Ordering::Relaxed).saturating_add(more);
             used_max = share.threshold(held(&share.used), limit - limit / 8, limit);
             if self.answer {
-                answers_max = share.threshold(held(&share.answers), limit / 2, limit);
+                responses_max = share.threshold(held(&share.responses), limit / 2, limit);
             }
         }
-        if self.answer && !add_within(answers, more, answers_max) {
+        if self.answer && !add_within(responses, more, responses_max) {
             return false;
         }
         if !add_within(used, more, used_max) {
             if self.answer {
-                answers.fetch_sub(more, Ordering::Relaxed);
+                responses.fetch_sub(more, Ordering::Relaxed);
             }
             return false;
         }
         if let Some(share) = &self.budget.share {
             share.used.fetch_add(more, Ordering::Relaxed);
             if self.answer {
-                share.answers.fetch_add(more, Ordering::Relaxed);
+                share.responses.fetch_add(more, Ordering::Relaxed);
             }
         }
         self.bytes += more;
@@ -213,13 +213,13 @@ impl Permit {
     pub fn try_grow_body(&mut self, more: usize) -> bool {
         let size = self.bytes + more;
         if LARGE_WRITE_BYTES < size {
-            let BudgetState { used, answers, copies, limit, .. } = &*self.budget.shared;
-            let [used, answers, copies, limit] =
-                [used, answers, copies, limit].map(|it| it.load(Ordering::Relaxed));
+            let BudgetState { used, responses, copies, limit, .. } = &*self.budget.shared;
+            let [used, responses, copies, limit] =
+                [used, responses, copies, limit].map(|it| it.load(Ordering::Relaxed));
             // Capped so that two such bodies fit, or two peers that forward to each other would
             // both refuse. Responses are discounted, because slow readers must not prevent writes.
             let own_copies = (2 * size).min((limit - limit / 16).saturating_sub(2 * size));
-            if limit < used + more + copies.max(own_copies.saturating_sub(answers)) {
+            if limit < used + more + copies.max(own_copies.saturating_sub(responses)) {
                 return false;
             }
         }
@@ -261,15 +261,15 @@ impl Permit {
     }
 
     fn release(&mut self, bytes: usize) {
-        let release = |used: &AtomicUsize, answers: &AtomicUsize| {
+        let release = |used: &AtomicUsize, responses: &AtomicUsize| {
             used.fetch_sub(bytes, Ordering::Relaxed);
             if self.answer {
-                answers.fetch_sub(bytes, Ordering::Relaxed);
+                responses.fetch_sub(bytes, Ordering::Relaxed);
             }
         };
-        release(&self.budget.shared.used, &self.budget.shared.answers);
+        release(&self.budget.shared.used, &self.budget.shared.responses);
         if let Some(share) = &self.budget.share {
-            release(&share.used, &share.answers);
+            release(&share.used, &share.responses);
         }
         self.bytes -= bytes;
     }
@@ -382,7 +382,7 @@ mod tests {
     }
 
     #[test]
-    fn answers_leave_half_of_the_budget_to_others() {
+    fn responses_leave_half_of_the_budget_to_others() {
         let budget = MemoryBudget::new(100);
         let mut answer = budget.try_reserve_for_answer(30).unwrap();
         assert!(answer.try_grow(20) && !answer.try_grow(1) && budget.try_reserve_for_answer(1).is_none());

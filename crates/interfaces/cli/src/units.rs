@@ -7,7 +7,7 @@ use std::fmt;
 use std::str::FromStr;
 use std::time::{Duration, UNIX_EPOCH};
 
-/// A size in bytes, such as `512MiB`, `2GB`, `64k` or `1048576`.
+/// A size in bytes, such as `512MiB`, `1Gi`, `2GB`, `64k` or `1048576`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Bytes(pub u64);
 
@@ -21,7 +21,11 @@ impl FromStr for Bytes {
     fn from_str(text: &str) -> Result<Bytes, UnitError> {
         let wrong =
             || UnitError(format!("{text:?} is not a number of bytes; expected a size such as 512MiB or 2GB"));
-        skein_model::number::parse_bytes(text).map(Bytes).ok_or_else(wrong)
+        // Kubernetes writes `Gi` for `GiB`. This is not part of `parse_bytes`, because that also
+        // parses schemas, which peers on older versions must be able to read.
+        let size = text.trim();
+        let suffix = if size.ends_with(['i', 'I']) { "B" } else { "" };
+        skein_model::number::parse_bytes(&format!("{size}{suffix}")).map(Bytes).ok_or_else(wrong)
     }
 }
 
@@ -171,6 +175,16 @@ mod tests {
             assert_eq!(text.parse(), Ok(Bytes(bytes)), "{text}");
         }
         for text in ["", "MiB", "-1", "1.5GiB", "1XB", "99999999999TiB"] {
+            assert!(text.parse::<Bytes>().is_err(), "{text}");
+        }
+    }
+
+    #[test]
+    fn sizes_accept_the_binary_suffixes_of_kubernetes() {
+        for (text, bytes) in [("64Ki", 64 << 10), ("512Mi", 512 << 20), ("1Gi", 1 << 30), ("2Ti", 2 << 40)] {
+            assert_eq!(text.parse(), Ok(Memory::Bytes(Bytes(bytes))), "{text}");
+        }
+        for text in ["Gi", "1i", "1GBi"] {
             assert!(text.parse::<Bytes>().is_err(), "{text}");
         }
     }

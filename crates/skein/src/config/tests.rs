@@ -1,6 +1,6 @@
 use super::*;
 
-const MACHINE: Available = Available { bytes: 8 << 30, by_cgroup: false };
+const MACHINE: Available = Available { bytes: 8 << 30, source: LimitSource::Ram };
 
 fn file(text: &str) -> Result<Config, ConfigError> {
     let dir = tempfile::tempdir().unwrap();
@@ -223,11 +223,17 @@ fn a_secret_opens_the_port_for_peers_and_no_other() {
 
 #[test]
 fn a_memory_budget_above_the_limit_of_the_container_is_an_error() {
-    let container = Available { bytes: 256 << 20, by_cgroup: true };
+    let container = Available { bytes: 256 << 20, source: LimitSource::Cgroup };
     let check = |text| file(text).unwrap().check(container).map(|_| ());
     assert!(check("memory = '256MiB'").is_ok());
     assert!(message(check("memory = '257MiB'")).contains("exceeds the limit of this container"));
-    assert_eq!(file("memory = '9GiB'").unwrap().check(MACHINE).is_err(), cfg!(target_os = "linux"));
+}
+
+#[test]
+fn a_memory_budget_above_the_ram_is_an_error_only_if_the_ram_is_known() {
+    let check = |available| file("memory = '9GiB'").unwrap().check(available);
+    assert!(message(check(MACHINE)).contains("exceeds the RAM of this machine"));
+    assert!(check(Available { source: LimitSource::Assumed, ..MACHINE }).is_ok());
 }
 
 #[test]

@@ -156,7 +156,7 @@ pub async fn keep(split: Split, log_cache: u64, cell: Cell) {
 
 #[cfg(test)]
 mod tests {
-    use super::super::Available;
+    use super::super::{Available, LimitSource};
     use super::*;
 
     const MIB: u64 = 1 << 20;
@@ -214,8 +214,8 @@ mod tests {
 
     #[test]
     fn write_buffers_stay_large_enough_to_be_worth_writing_out() {
-        let split =
-            Split::of("128MiB".parse().unwrap(), Available { bytes: 8 << 30, by_cgroup: false }).unwrap();
+        let available = Available { bytes: 8 << 30, source: LimitSource::Ram };
+        let split = Split::of("128MiB".parse().unwrap(), available).unwrap();
         let mut keeper = Keeper::new(split, split.write_buffer / 4);
         let (cache, write_buffer) = keeper.parts();
         assert_eq!((cache, write_buffer), (split.cache, split.write_buffer - split.write_buffer / 4));

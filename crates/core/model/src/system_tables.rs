@@ -61,6 +61,9 @@ system_tables! {
     APP_RUN_EXPIRY = 17,
     /// The [bulk deletions](crate::BulkDeletion) for each table, keyed by table ID.
     BULK_DELETIONS = 18,
+    /// A virtual table without rows. A tombstone with an [origin](crate::Origin) is retained for
+    /// other cells until this table's horizon has passed it, in addition to that of its own table.
+    REPLICATED_TOMBSTONES = 19,
     /// The large-value chunks for table 0. The chunk tables for other tables follow.
     FIRST_CHUNKS = 0x4000_0000,
     /// The first table of index entries. Index tables extend to the last reserved ID.

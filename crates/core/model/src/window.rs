@@ -15,7 +15,8 @@ pub enum Pick {
     /// Like [`Pick::Between`], and also the newest version at or before `since`.
     Through,
     /// The newest version at or before `until`, for replication between cells. It is included even
-    /// if it has expired, or is a tombstone with an [origin](crate::Origin). Only servers use this.
+    /// if it has expired, or is a tombstone with an [origin](crate::Origin). Such a tombstone may
+    /// be older than the table's history. Only servers use this.
     Copied,
     /// Like [`Pick::Between`], and also the newest version at or before `since` if its TTL was
     /// extended after `since`. Only backups use this.

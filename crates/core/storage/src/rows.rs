@@ -415,6 +415,13 @@ impl Rows {
         self.meta_read().horizons.of(table)
     }
 
+    /// The timestamp after which a table's tombstones are retained for other cells. It is at or
+    /// before the table's [horizon](Rows::horizon).
+    pub fn tombstone_horizon(&self, table: TableId) -> TxClock {
+        let horizons = &self.meta_read().horizons;
+        horizons.of_replicated_tombstones(table).max(horizons.floor(table))
+    }
+
     /// The oldest readable timestamp for tables that do not have their own horizon.
     pub fn default_horizon(&self) -> TxClock {
         self.meta_read().horizons.default

@@ -181,9 +181,10 @@ impl CellSource {
         let request = ScanRequest { time, ..scan_of(table, window, key) };
         let (mut scan, mut page) = (self.scan(request, step_deadline()).await?, Page::default());
         let mut rows = scan.next(usize::MAX, CHUNK_BYTES).await?;
+        let has_history = !matches!(window.pick, Pick::Latest | Pick::Copied);
         while let Some(first) = rows.first() {
             if PAGE_BYTES <= page.digest.bytes {
-                let time = if window.pick == Pick::Latest { TxClock::MAX } else { first.time };
+                let time = if has_history { first.time } else { TxClock::MAX };
                 page.next = Some((Bytes::copy_from_slice(&first.key), time));
                 break;
             }
@@ -191,11 +192,10 @@ impl CellSource {
                 && PAGE_BYTES <= value.bytes.len() as u64
             {
                 // End the page without reading ahead, because the next value may be as large.
-                page.next =
-                    Some(match !matches!(window.pick, Pick::Latest | Pick::Copied) && window.since < *time {
-                        true => (Bytes::copy_from_slice(key), time.prev()),
-                        false => ([key, &[0][..]].concat().into(), TxClock::MAX),
-                    });
+                page.next = Some(match has_history && window.since < *time {
+                    true => (Bytes::copy_from_slice(key), time.prev()),
+                    false => ([key, &[0][..]].concat().into(), TxClock::MAX),
+                });
                 self.yield_to_writers(add_to(&mut page, rows).await?, urgent).await;
                 break;
             }

@@ -269,8 +269,9 @@ impl Job<'_> {
             let pick = match parent.map(|parent| parent.table(*table).filter(|old| old.dropped.is_none())) {
                 Some(Some(_)) if planted::is(Bug::ForgottenDeletion) => Some(Pick::Latest),
                 Some(Some(_)) => Some(Pick::Incremental),
-                Some(None) => Some(Pick::Through),
-                None => None,
+                // This pick would omit older tombstones that are retained for other cells.
+                Some(None) if !parent.is_some_and(|it| it.cut.is_replicated(*table)) => Some(Pick::Through),
+                _ => None,
             };
             let mut saved = match pick {
                 Some(pick) => runs.add(*table, Window { pick, since, until }).await,
@@ -288,7 +289,8 @@ impl Job<'_> {
             if saved == Err(SourceError::Gone.into()) {
                 // The required history is no longer retained, so an incremental copy could miss
                 // deletions. Copy the whole table instead.
-                saved = runs.add(*table, latest).await.inspect(|_| without_history += 1);
+                let pick = if cut.is_replicated(*table) { Pick::Copied } else { Pick::Latest };
+                saved = runs.add(*table, Window { pick, ..latest }).await.inspect(|_| without_history += 1);
             }
             match saved {
                 Err(BackupError::Source(SourceError::Dropped(dropped))) => has_gap |= since < dropped,

@@ -17,7 +17,7 @@ use skein_cell::{Cell, CellOptions, ScanRequest, codec, step_deadline};
 use skein_cohort::clock::CEILING_LEAD_MICROS;
 use skein_model::access::AccessState;
 use skein_model::apps::{AppChange, AppState, STATE_KEY};
-use skein_model::system_tables::{APP_CODE, BACKUPS, CATALOG_KEYS, OUTCOMES};
+use skein_model::system_tables::{APP_CODE, BACKUPS, CATALOG_KEYS, OUTCOMES, REPLICATED_TOMBSTONES};
 use skein_model::{Cohort, KeyRange, RaftGroupId, TableId, TxClock, TxId, row_hash};
 use skein_storage::blocking;
 use skein_storage::drives::{Drives, RealDrives};
@@ -130,9 +130,10 @@ async fn fill(
     // The storage engine loads one keyspace at a time, so the newest row versions are loaded in a
     // first pass and their history in a second pass.
     let tables = snapshot.tables();
+    let needs_tombstones = |table| shape.history || snapshot.cut().is_replicated(table);
     let heads = tables
         .iter()
-        .map(|table| (*table, if shape.history { Pass::Heads } else { Pass::Rows(snapshot.at) }));
+        .map(|table| (*table, if needs_tombstones(*table) { Pass::Heads } else { Pass::Rows(snapshot.at) }));
     let past = tables.iter().filter(|_| shape.history).map(|table| (*table, Pass::Past));
     let passes: Vec<_> = [(OUTCOMES, Pass::Outcomes)].into_iter().chain(heads).chain(past).collect();
     let engines = checkpoint.groups.iter().map(|group| drives.open(*group)).collect::<Result<Vec<_>, _>>()?;
@@ -207,7 +208,10 @@ async fn prepare(
     if !closed {
         return Err("the disk is not responding".into());
     }
-    let (horizons, mut groups) = (horizons(snapshot, shape.history, start)?, Vec::new());
+    let (mut horizons, mut groups) = (horizons(snapshot, shape.history, start)?, Vec::new());
+    if !snapshot.cut().groups.is_empty() {
+        horizons.tables.insert(REPLICATED_TOMBSTONES, TxClock::ZERO);
+    }
     for (group, replaced) in empty {
         let (engine, horizons) = (drives.stage(group)?, horizons.clone());
         let prepared = engine.clone();

@@ -88,6 +88,14 @@ pub struct Cut {
     pub settings: Settings,
 }
 
+impl Cut {
+    /// Whether a table is in a replication group. Even a full backup then includes its tombstones,
+    /// so that a restored cell does not fetch deleted rows from a cell that lags.
+    pub(crate) fn is_replicated(&self, table: TableId) -> bool {
+        self.groups.values().any(|tables| tables.contains(&table))
+    }
+}
+
 /// Settings that a restore always takes from the newest backup, regardless of the timestamp being
 /// restored.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

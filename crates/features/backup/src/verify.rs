@@ -1,6 +1,7 @@
 //! Verifies the integrity of backups without restoring them.
 
 use crate::block::Digest;
+use crate::manifest::TableBackup;
 use crate::snapshot::TableBackupReader;
 use crate::{BackupError, BackupId, Kind, Manifest, Progress, Repository, Snapshot, Timeline};
 use skein_api::format::moment;
@@ -148,6 +149,19 @@ impl Repository {
         Ok(())
     }
 
+    /// The digest of a table in a full backup, without any tombstones and expired rows.
+    async fn digest_of_live_rows(&self, full: &Manifest, saved: &TableBackup) -> Result<Digest, BackupError> {
+        if !full.cut.is_replicated(saved.id) {
+            return Ok(saved.digest);
+        }
+        let (mut reader, mut digest) = (TableBackupReader::new(self, full, saved, &[]), Digest::default());
+        while let Some(mut rows) = reader.next(2 << 20).await? {
+            rows.retain(|row| row.is_live_at(full.id.until));
+            digest += Digest::of(&rows);
+        }
+        Ok(digest)
+    }
+
     /// Compares the rows of an increment's chain with those of a full backup at the same timestamp,
     /// which reveals changes that an increment missed. Known `faults` are not reported again.
     async fn compare_with_full(
@@ -168,7 +182,7 @@ impl Repository {
             chain,
             at: id.until,
             newest: id.until,
-            settings: full.cut.settings,
+            settings: full.cut.settings.clone(),
         };
         let tables: BTreeSet<_> = snapshot.tables().into_iter().collect();
         for saved in full.tables.iter().filter(|saved| tables.contains(&saved.id)) {
@@ -176,7 +190,12 @@ impl Repository {
             while let Some(rows) = reader.next().await? {
                 digest += Digest::of(&rows);
             }
-            if digest != saved.digest {
+            let expected = match self.digest_of_live_rows(&full, saved).await {
+                // The damage is in the full backup, so it must not be attributed to the increment.
+                Err(BackupError::Damaged { .. }) => continue,
+                expected => expected?,
+            };
+            if digest != expected {
                 let why = format!(
                     "the rows of table {} in its incremental chain differ from the full backup with the \
                      same timestamp",

@@ -36,6 +36,9 @@ pub struct GeoGroup {
     pub fenced_at: Option<TxClock>,
     /// Other cells may need the history after this timestamp.
     pub pinned: TxClock,
+    /// Like `pinned`, but also accounts for cells that are beyond retention. They may need the
+    /// tombstones after this timestamp.
+    pub replicated_until: TxClock,
     /// The recovery state, set while this cell fetches writes that it has lost. No range is marked
     /// as `filled` during the recovery.
     pub rollback: Option<Rollback>,
@@ -295,16 +298,18 @@ impl GeoGroup {
     /// The timestamp after which other cells may still need this cell's history.
     ///
     /// `own` holds this cell's watermarks by range. `theirs` holds the latest report from each cell
-    /// for which history is still retained, or `None` for a cell that has not reported yet.
+    /// that counts, or `None` if the cell has not reported yet, in which case the result does not
+    /// exceed the `previous` result.
     pub fn low_watermark(
         &self,
         own: &[Watermarks],
         theirs: &BTreeMap<&str, Option<&[Watermarks]>>,
+        previous: TxClock,
     ) -> TxClock {
         let mut low = TxClock::MAX;
         for (cell, reported) in theirs {
             let Some(reported) = reported else {
-                low = low.min(self.pinned);
+                low = low.min(previous);
                 continue;
             };
             for (own, reported) in own.iter().zip(*reported) {

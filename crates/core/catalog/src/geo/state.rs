@@ -86,8 +86,13 @@ pub enum GeoChange {
     },
     /// Allows the full syncs of the ranges with these IDs to delete a large number of rows.
     AllowDeletions(Vec<u64>),
-    /// Other cells need only the history after this timestamp.
-    Pin(TxClock),
+    /// Records what the other cells still need.
+    Pin {
+        /// See [`GeoGroup::pinned`].
+        history: TxClock,
+        /// See [`GeoGroup::replicated_until`].
+        tombstones: TxClock,
+    },
     /// Records the tables that were replicated in this group by the cell from which the backup was
     /// taken.
     Restored(BTreeSet<TableId>),
@@ -151,6 +156,13 @@ impl GeoState {
     pub fn tables(&self) -> BTreeMap<String, BTreeSet<TableId>> {
         let present = self.groups.iter().map(|(name, group)| (name.clone(), group.tables()));
         self.former.clone().into_iter().chain(present).collect()
+    }
+
+    /// The timestamp up to which no cell in any group needs this cell's tombstones. It is zero in a
+    /// restored cell that has neither rejoined nor left its former groups.
+    pub fn replicated_until(&self) -> TxClock {
+        let limit = if self.former.is_empty() { TxClock::MAX } else { TxClock::ZERO };
+        self.groups.values().map(|group| group.replicated_until).fold(limit, TxClock::min)
     }
 
     fn former_group_of(&self, table: TableId) -> Option<&String> {
@@ -263,6 +275,7 @@ impl GeoState {
             self.former.insert(name.to_owned(), tables.clone());
             return Ok(());
         } else if *change == GeoChange::Remove && self.former.remove(name).is_some() {
+            self.version += 1;
             return Ok(());
         }
         let group =
@@ -324,7 +337,9 @@ impl GeoState {
             GeoChange::AllowDeletions(ids) => {
                 group.ranges.iter_mut().for_each(|it| it.may_delete |= among(ids, it))
             }
-            GeoChange::Pin(time) => group.pinned = *time,
+            GeoChange::Pin { history, tombstones } => {
+                (group.pinned, group.replicated_until) = (*history, *tombstones)
+            }
         }
         if needs_fence {
             self.version += 1;
@@ -400,6 +415,7 @@ impl GeoState {
             // Retain all history, because the new document may add cells that have not received any
             // data yet.
             pinned: TxClock::ZERO,
+            replicated_until: TxClock::ZERO,
             rollback: before.as_ref().and_then(|it| it.rollback.clone()),
         };
         self.groups.insert(name.to_owned(), Arc::new(group));

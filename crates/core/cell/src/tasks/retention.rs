@@ -16,7 +16,9 @@ use skein_cohort::{Cohort, RequestError};
 use skein_model::ages::Ages;
 use skein_model::apps::APP_TABLES;
 use skein_model::planted::{self, Bug};
-use skein_model::system_tables::{BULK_DELETIONS, DROPPED_TABLES, GEO_PROGRESS, INDEX_STATES};
+use skein_model::system_tables::{
+    BULK_DELETIONS, DROPPED_TABLES, GEO_PROGRESS, INDEX_STATES, REPLICATED_TOMBSTONES,
+};
 use skein_model::{RaftGroupId, Retain, TableEvent, TableId, TxClock, TxId, row_hash};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -25,12 +27,16 @@ use tokio::time::Instant;
 
 /// The timeout for one attempt. A failed attempt is retried at the next interval.
 const RAISE_WITHIN: Duration = Duration::from_secs(10);
+/// An alert is raised if a restored cell runs for this long without rejoining its groups.
+const REJOIN_WITHIN: Duration = Duration::from_secs(60);
 /// The interval between warnings about the same problem.
 const WARNING_PERIOD: Duration = Duration::from_secs(60);
 
 /// The retention for replication link progress. It is short because progress is updated many times
 /// a second, and only recent versions are read.
 const PROGRESS_RETAIN: Retain = Retain::Micros(600_000_000);
+/// The minimum retention for replicated tombstones, which sets the step of their horizon.
+const TOMBSTONES_RETAIN: Retain = Retain::Micros(1_000_000);
 /// The retention for app tables. It is short because only backups read the event history.
 const APPS_RETAIN: Retain = Retain::Micros(10_000_000);
 
@@ -58,7 +64,10 @@ impl Job for ApplyRetention {
         let longest =
             tables.values().copied().filter(|it| reach(&Retain::default()) < reach(it)).max_by_key(reach);
         tables.extend(longest.map(|retain| (BULK_DELETIONS, retain)));
-        tables.extend((state.geo.version != 0).then_some((GEO_PROGRESS, PROGRESS_RETAIN)));
+        if state.geo.version != 0 {
+            let tombstones = if state.geo.groups.is_empty() { PROGRESS_RETAIN } else { TOMBSTONES_RETAIN };
+            tables.extend([(GEO_PROGRESS, PROGRESS_RETAIN), (REPLICATED_TOMBSTONES, tombstones)]);
+        }
         tables
             .extend(APP_TABLES.iter().filter(|_| state.apps.version != 0).map(|table| (*table, APPS_RETAIN)));
         for (table, config) in state.schema.configs() {
@@ -78,6 +87,17 @@ impl Job for ApplyRetention {
         let over = if state.resharding.is_none() { state.version } else { 0 };
         let (clock, now) = (peer.clocks.settled(), self.began.get_or_insert_with(Instant::now).elapsed());
         let (pinned, keeps_for_groups) = (peer.pinned_history(), peer.keeps_history_for_groups());
+        // A group that was never rejoined also holds back the tombstones of all other groups.
+        match state.geo.former.keys().next().filter(|_| !state.geo.groups.is_empty() || REJOIN_WITHIN < now) {
+            Some(name) => {
+                let why = format!(
+                    "this cell has not rejoined group {name} since it was restored; apply the group's \
+                     document, or run `skein group remove {name}`"
+                );
+                peer.alerts.raise(AlertKind::GroupStuck, "restore", why);
+            }
+            None => peer.alerts.clear(AlertKind::GroupStuck, "restore"),
+        }
         self.ages.retain(|group, _| cohorts.iter().any(|(it, _)| it == group));
         for (group, cohort) in &cohorts {
             self.ages.entry(*group).or_default().pass(cohort.close_at_once().unwrap_or_default(), now);
@@ -99,6 +119,11 @@ impl Job for ApplyRetention {
                 };
                 let deadline = Instant::now() + RAISE_WITHIN;
                 let unless_pinned = |table: Option<TableId>, retain| {
+                    // Neither `keep` nor a shortage of space releases these tombstones, because
+                    // they are the only record of acknowledged deletions.
+                    if table == Some(REPLICATED_TOMBSTONES) && !planted::is(Bug::EarlyTombstone) {
+                        return oldest(retain).min(state.geo.replicated_until());
+                    }
                     let table = table.map(|table| table.owner_of_chunks().unwrap_or(table));
                     let is_backed_up =
                         table.is_none_or(|it| it != GEO_PROGRESS && state.schema.is_backed_up(it));
@@ -145,7 +170,7 @@ impl PeerState {
     fn keeps_history_for_groups(&self) -> bool {
         if !self.catalog_state().geo.groups.is_empty() && self.is_short_of_space() {
             let why = "disk space is low, so history is no longer kept for other cells; a disconnected \
-                 cell will need a full sync when it reconnects";
+                 cell will need a full sync when it reconnects, and tombstones accumulate until then";
             self.alerts.raise(AlertKind::CellBeyondRetention, "history", why);
             return false;
         }

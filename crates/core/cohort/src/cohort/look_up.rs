@@ -393,7 +393,16 @@ impl<'a> LookUp<'a> {
         let (latest, bytes) =
             rows.latest_with_size(op.table, &op.key, is_replicated).map_err(|e| self.cohort.rows_error(e))?;
         self.charge_row(bytes)?;
-        let time = latest_possible(rows, latest.time, latest.live, op, tx.condition);
+        let mut time = latest_possible(rows, latest.time, latest.live, op, tx.condition);
+        // A tombstone that is retained for other cells takes part in conflict resolution, and makes
+        // an estimate of the timestamp unnecessary.
+        if time != latest.time
+            && (is_replicated || time != TxClock::ZERO)
+            && latest.origin.is_some()
+            && rows.tombstone_horizon(op.table) < latest.time
+        {
+            time = latest.time;
+        }
         if time == TxClock::ZERO {
             check_not_forgotten(rows, op)?;
             return Ok(Latest::default());

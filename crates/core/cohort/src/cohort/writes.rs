@@ -184,14 +184,16 @@ impl Cohort {
             leadership.bootstrapped_at.filter(|_| shared.opened().is_none()).unwrap_or_default();
         let oldest =
             |table, retain: Retain| oldest(table, retain).max(retain.oldest_readable(bootstrapped_at));
+        let mut frees_space = false;
         let horizons = self.inner.shared.pins.intend(Instant::now(), |pinned| {
             let mut horizons = Vec::new();
             for (table, retain) in tables {
                 let wanted = oldest(Some(*table), *retain).min(pinned);
                 let present = rows.horizon(*table);
                 let step = TxClock(present.0.saturating_add(retain.step_micros()));
-                let pays = step <= wanted || rows.would_free(*table, wanted);
-                if pays || !rows.has_own_horizon(*table) {
+                let frees = rows.would_free(*table, wanted);
+                frees_space |= frees;
+                if frees || step <= wanted || !rows.has_own_horizon(*table) {
                     horizons.push((Some(*table), wanted.max(present)));
                 }
             }
@@ -206,7 +208,6 @@ impl Cohort {
         if horizons.is_empty() {
             return Ok(false);
         }
-        let frees_space = horizons.iter().any(|(table, to)| table.is_some_and(|it| rows.would_free(it, *to)));
         self.raise(&leadership, Rise { horizons, over, frees_space, ..Rise::default() }, deadline).await?;
         Ok(true)
     }

@@ -125,6 +125,11 @@ pub(super) fn has_ttl_or_origin(prefix: &[u8]) -> bool {
     prefix.get(STAMP_BYTES).is_some_and(|flags| flags & (header::TTL | header::ORIGIN) != 0)
 }
 
+/// Whether the version was written to a row in a replication group.
+pub(super) fn has_origin(prefix: &[u8]) -> bool {
+    prefix.get(STAMP_BYTES).is_some_and(|flags| flags & header::ORIGIN != 0)
+}
+
 /// When the value of this head expires, if ever.
 pub(super) fn decode_end(head: &[u8]) -> Result<Option<TxClock>, DecodeError> {
     Ok(decode_info_if(header::TTL, head)?.and_then(|(time, info)| info.ends(time)))

@@ -11,6 +11,7 @@ use super::retention::Horizons;
 use crate::engine::{Keyspace, ValuePrefix};
 use hashbrown::HashMap;
 use skein_model::locked;
+use skein_model::system_tables::REPLICATED_TOMBSTONES;
 use skein_model::{TableId, TxClock};
 use std::sync::{Mutex, MutexGuard};
 
@@ -291,8 +292,13 @@ impl Recount {
     }
 
     /// Counts an entry that the compaction keeps.
-    pub(super) fn keep(&mut self, key: &[u8], value: ValuePrefix<'_>) {
-        if let Some(kept) = self.keyspace.and_then(|keyspace| Superseded::of(keyspace, key, value)) {
+    pub(super) fn keep(&mut self, key: &[u8], value: ValuePrefix<'_>, horizons: &Horizons) {
+        if let Some(mut kept) = self.keyspace.and_then(|keyspace| Superseded::of(keyspace, key, value)) {
+            // A tombstone that has outlived its table's history is waiting for other cells. If it
+            // still counted as reclaimable, the reclaim would be repeated indefinitely.
+            if kept.keyspace == Keyspace::Head && horizons.frees(kept.keyspace, kept.table, kept.at) {
+                kept.table = REPLICATED_TOMBSTONES;
+            }
             self.add(kept);
         }
     }
@@ -375,7 +381,7 @@ mod tests {
                     &Default::default(),
                     &mut bytes::BytesMut::new(),
                 );
-                recount.keep(&key, ValuePrefix::whole(&value));
+                recount.keep(&key, ValuePrefix::whole(&value), &Horizons::default());
             }
             counts.end(Keyspace::Past, recount, done);
             let entry = (8 + 3 + 2 + 8) + 9;

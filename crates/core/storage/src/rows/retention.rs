@@ -1,9 +1,12 @@
 //! MVCC garbage collection thresholds (*horizons*): the oldest readable timestamps, and therefore
 //! which versions compaction may drop.
 
-use super::codec::{decode_stamp, decode_time, made_at, split_end_key, split_head_key, split_past_key};
+use super::codec::{
+    decode_stamp, decode_time, has_origin, made_at, split_end_key, split_head_key, split_past_key,
+};
 use super::garbage::{Recount, Superseded, lock};
 use crate::engine::{DropFilter, FilterUse, Keyspace};
+use skein_model::system_tables::REPLICATED_TOMBSTONES;
 use skein_model::{TableId, TableState, TxClock};
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -25,6 +28,12 @@ impl Horizons {
     pub fn of(&self, table: TableId) -> TxClock {
         let horizon = self.tables.get(&table).copied().unwrap_or(self.default);
         self.states.get(&table).map_or(horizon, |state| horizon.max(state.purged()))
+    }
+
+    /// The timestamp after which a table's tombstones are retained if they have an origin. Only
+    /// replication between cells sees those that are older than the table's horizon.
+    pub(super) fn of_replicated_tombstones(&self, table: TableId) -> TxClock {
+        self.of(table).min(self.of(REPLICATED_TOMBSTONES))
     }
 
     /// The table's floor: the timestamp of its latest truncation that the horizon has passed.
@@ -77,21 +86,25 @@ impl Horizons {
     /// Whether this entry can be dropped without affecting reads at any readable timestamp.
     ///
     /// A superseded version can be dropped once its successor's timestamp is at or before the
-    /// horizon. A tombstone can be dropped once its own timestamp is at or before the horizon. An
-    /// undecodable entry is kept, so that a read can report the corruption.
+    /// horizon. A tombstone can be dropped once its own timestamp is at or before the horizon,
+    /// unless another cell may still need it. An undecodable entry is kept, so that a read can
+    /// report the corruption.
     pub(super) fn has_passed(&self, keyspace: Keyspace, key: &[u8], value: &[u8]) -> bool {
         if self.is_below_floor(keyspace, key, value) {
             return true;
         }
+        let frees_tombstone = |table, time| match has_origin(value) {
+            true => time <= self.of_replicated_tombstones(table),
+            false => time <= self.of(table),
+        };
         match keyspace {
             Keyspace::Head => match (split_head_key(key), decode_stamp(value)) {
-                (Some((table, _)), Ok((time, live))) => is_forgotten_tombstone(time, live, self.of(table)),
+                (Some((table, _)), Ok((time, live))) => !live && frees_tombstone(table, time),
                 _ => false,
             },
             Keyspace::Past => match (split_head_key(key), split_past_key(key), decode_stamp(value)) {
                 (Some((table, _)), Some((_, time)), Ok((superseded_at, live))) => {
-                    let horizon = self.of(table);
-                    superseded_at <= horizon || is_forgotten_tombstone(time, live, horizon)
+                    superseded_at <= self.of(table) || !live && frees_tombstone(table, time)
                 }
                 _ => false,
             },
@@ -184,7 +197,7 @@ impl Retention {
                         let bytes = (key.len() + value.len) as u64;
                         lock(recount).add(Superseded { keyspace, table, at, bytes });
                     }
-                    None => lock(recount).keep(key, value),
+                    None => lock(recount).keep(key, value, &horizons),
                 }
             }
             drops

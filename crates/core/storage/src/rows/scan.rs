@@ -181,7 +181,7 @@ impl Rows {
         let view = self.engine().view_from(first)?;
         let mut chunk = ScanChunk {
             spec,
-            horizon,
+            horizon: if pick == Pick::Copied { self.tombstone_horizon(spec.table) } else { horizon },
             state,
             view: &*view,
             out: out.map(|out| out as _),

@@ -228,7 +228,7 @@ fn history_is_kept_for_what_a_cell_lacks_and_for_what_may_still_come_from_it() {
     let [ams, ..] = TestCell::three();
     let low = |own, theirs| {
         let theirs = [marks(theirs)];
-        ams.group().low_watermark(&[marks(own)], &[("osl", Some(&theirs[..]))].into()).0
+        ams.group().low_watermark(&[marks(own)], &[("osl", Some(&theirs[..]))].into(), TxClock::ZERO).0
     };
     assert_eq!(low(&[(1, 100), (3, 90)], &[(1, 80), (3, 95)]), 80);
     assert_eq!(low(&[(1, 100), (3, 70)], &[(1, 80), (3, 95)]), 70);

@@ -395,21 +395,28 @@ impl GeoRun {
             gauge!("skein_group_lag_seconds", "group" => self.name.clone(), "from" => link.from.clone())
                 .set(link.lag_seconds.unwrap_or(self.began.elapsed().as_secs_f64()));
             let beyond_retention = "the cell has been disconnected for longer than the retention period (\"keep\"); it will \
-                 run a full sync when it reconnects";
+                 run a full sync when it reconnects, and tombstones accumulate until then";
             self.alert(
                 AlertKind::CellBeyondRetention,
                 &link.from,
                 link.beyond_retention.then(|| beyond_retention.to_owned()),
             );
         }
-        let low = self.low_watermark(&group, &progress, &links);
+        let history = self.low_watermark(
+            &group,
+            &progress,
+            group.pinned,
+            links.iter().filter(|it| !it.beyond_retention),
+        );
+        let tombstones = self.low_watermark(&group, &progress, group.replicated_until, links.iter());
         let every = PIN_EVERY.min(group.document.kept_for() / 16);
-        if low < group.pinned
-            || (group.pinned < low
-                && group.rollback.is_none()
-                && pinned.is_none_or(|at| every <= at.elapsed()))
-        {
-            cell.change_group(&self.name, GeoChange::Pin(low), step_deadline()).await?;
+        let may_advance = group.rollback.is_none() && pinned.is_none_or(|at| every <= at.elapsed());
+        let (history, tombstones) = match may_advance {
+            true => (history, tombstones),
+            false => (history.min(group.pinned), tombstones.min(group.replicated_until)),
+        };
+        if (history, tombstones) != (group.pinned, group.replicated_until) {
+            cell.change_group(&self.name, GeoChange::Pin { history, tombstones }, step_deadline()).await?;
             *pinned = Some(Instant::now());
         }
         let mut report = cell.progress_row(&group, ProgressKey::Report, None).await?;
@@ -428,15 +435,19 @@ impl GeoRun {
         locked(&self.links).values().map(reached).min().flatten().unwrap_or_default()
     }
 
-    fn low_watermark(&self, group: &GeoGroup, progress: &GeoProgress, links: &[LinkStatus]) -> TxClock {
+    /// See [`GeoGroup::low_watermark`].
+    fn low_watermark<'a>(
+        &self,
+        group: &GeoGroup,
+        progress: &GeoProgress,
+        previous: TxClock,
+        links: impl Iterator<Item = &'a LinkStatus>,
+    ) -> TxClock {
         let (facts, now) = (locked(&self.links), self.cell.now());
         let reported = |cell: &str| Some(&facts.get(cell)?.state.as_ref()?.marks[..]);
-        let theirs: BTreeMap<&str, Option<&[Watermarks]>> = links
-            .iter()
-            .filter(|it| !it.beyond_retention)
-            .map(|it| (&it.from[..], reported(&it.from)))
-            .collect();
-        group.low_watermark(&progress.all_marks(group, self.home.site, now), &theirs).min(now)
+        let theirs: BTreeMap<&str, Option<&[Watermarks]>> =
+            links.map(|it| (&it.from[..], reported(&it.from))).collect();
+        group.low_watermark(&progress.all_marks(group, self.home.site, now), &theirs, previous).min(now)
     }
 
     fn link_status(

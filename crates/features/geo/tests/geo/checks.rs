@@ -5,7 +5,6 @@ use skein_api::geo::checks::{CheckProgress, CheckRequest, DifferenceKind};
 use skein_api::geo::listings::DivergentWriteDecision;
 use skein_geo::Geo;
 use skein_model::{Origin, RowOp, TableId, Ttl, TxClock, WriteOp};
-use skein_storage::rows::Rows;
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -194,11 +193,7 @@ async fn a_repair_does_not_bring_back_rows_whose_deletion_a_lapsed_cell_has_miss
     world.cut(0, 1, true);
     let deletions = (0..20).map(|n| RowOp::new(CARTS, key(n).into(), WriteOp::Delete));
     let deleted = world::write(ams, deletions.collect()).await.unwrap();
-    eventually("the deletions are forgotten", async || {
-        deleted < ams.monitor().replicas()[0].1.rows().horizon(CARTS)
-    })
-    .await;
-    ams.monitor().replicas()[0].1.rows().reclaim(&Rows::RECLAIMED).unwrap();
+    world::discard_tombstones(ams, CARTS, deleted).await;
     assert!(ams.check_group("shop", with("nyc")).await.unwrap_err().to_string().contains("the link is cut"));
 
     // Only ams can send requests, so nyc has not begun its full sync.
@@ -228,9 +223,7 @@ async fn a_repair_after_a_merge_does_not_bring_back_a_row_whose_deletion_the_mer
     eventually("osl has the row", async || rows(osl, CARTS).await.len() == 1).await;
     world.cut(0, 2, true);
     let deleted = world::put(ams, CARTS, &key(0), None).await.unwrap();
-    let store = ams.monitor().replicas()[0].1.rows();
-    eventually("ams forgets the deletion", async || deleted < store.horizon(CARTS)).await;
-    store.reclaim(&Rows::RECLAIMED).unwrap();
+    world::discard_tombstones(ams, CARTS, deleted).await;
     world.cut(0, 1, false);
     eventually("nyc has merged", async || {
         Some(deleted.0) < nyc.group_status("shop", soon()).await.unwrap().links[0].complete_until

@@ -10,7 +10,6 @@ use skein_admin::Tables;
 use skein_cell::RequestError;
 use skein_model::system_tables::CONFLICTS;
 use skein_model::{Conflict, RowOp, Ttl, WriteOp};
-use skein_storage::rows::Rows;
 use world::{CARTS, ORDERS, World, eventually, json, rows, soon};
 
 #[tokio::test(flavor = "multi_thread")]
@@ -102,11 +101,7 @@ async fn rows_deleted_while_a_cell_had_lapsed_stay_deleted_once_an_operator_agre
     world.cut(0, 1, true);
     let deleted = world::write(ams, batch(WriteOp::Delete)).await.unwrap();
     world::put(nyc, CARTS, "own", Some("2")).await.unwrap();
-    eventually("the deletions are forgotten", async || {
-        deleted < ams.monitor().replicas()[0].1.rows().horizon(CARTS)
-    })
-    .await;
-    ams.monitor().replicas()[0].1.rows().reclaim(&Rows::RECLAIMED).unwrap();
+    world::discard_tombstones(ams, CARTS, deleted).await;
     world.cut(0, 1, false);
     eventually("the merge waits", async || {
         let status = nyc.group_status("shop", soon()).await.unwrap();
@@ -168,9 +163,7 @@ async fn a_cell_takes_over_in_the_middle_of_a_merge_from_the_lost_one() {
     world.cut(0, 1, true);
     let deleted = world::write(ams, batch(WriteOp::Delete)).await.unwrap();
     world::put(ams, ORDERS, "new", Some("2")).await.unwrap();
-    let store = ams.monitor().replicas()[0].1.rows();
-    eventually("the deletions are forgotten", async || deleted < store.horizon(ORDERS)).await;
-    store.reclaim(&Rows::RECLAIMED).unwrap();
+    world::discard_tombstones(ams, ORDERS, deleted).await;
     world.cut(0, 1, false);
     eventually("the merge has brought a row", async || rows(nyc, ORDERS).await.len() == 21).await;
     world.cut(0, 1, true);
@@ -192,9 +185,7 @@ async fn a_full_sync_from_a_cell_that_is_removed_is_finished_by_another_one() {
     world.become_equal().await;
     [0, 1].into_iter().for_each(|other| world.cut(2, other, true));
     let deleted = world::write(osl, batch(WriteOp::Delete)).await.unwrap();
-    let store = osl.monitor().replicas()[0].1.rows();
-    eventually("the deletions are forgotten", async || deleted < store.horizon(CARTS)).await;
-    store.reclaim(&Rows::RECLAIMED).unwrap();
+    world::discard_tombstones(osl, CARTS, deleted).await;
     world.mend_one_way(1, 2);
     eventually("the full sync waits", async || {
         nyc.group_status("shop", soon()).await.unwrap().links[1].full_syncs.iter().any(|it| it.needs_consent)
@@ -233,9 +224,7 @@ async fn rows_of_an_abandoned_merge_are_cleaned_when_their_writer_is_lost() {
     world.cut(0, 2, true);
     let written = world::put(ams, ORDERS, "new", Some("2")).await.unwrap();
     for cell in [ams, osl] {
-        let (store, after) = (cell.monitor().replicas()[0].1.rows(), written.max(cell.now()));
-        eventually("the deletions are forgotten", async || after < store.horizon(ORDERS)).await;
-        store.reclaim(&Rows::RECLAIMED).unwrap();
+        world::discard_tombstones(cell, ORDERS, written.max(cell.now())).await;
     }
     world.mend_one_way(1, 0);
     eventually("the merge has brought a row", async || rows(nyc, ORDERS).await.len() == 21).await;
@@ -272,9 +261,7 @@ async fn an_old_write_stays_deleted_if_any_cell_still_knows_the_deletion() {
     let written = world::put(nyc, CARTS, "k", Some("1")).await.unwrap();
     eventually("the clocks pass it", async || written < ams.now()).await;
     let deleted = world::put(ams, CARTS, "k", None).await.unwrap();
-    let store = ams.monitor().replicas()[0].1.rows();
-    eventually("ams forgets the deletion", async || deleted < store.horizon(CARTS)).await;
-    store.reclaim(&Rows::RECLAIMED).unwrap();
+    world::discard_tombstones(ams, CARTS, deleted).await;
     world.cut(0, 1, false);
     for cell in [ams, nyc] {
         eventually("the two have merged", async || {

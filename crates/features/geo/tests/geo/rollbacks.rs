@@ -1,7 +1,14 @@
-//! Tests a rollback that stays undetected until the history and the tombstones have been purged.
+//! Tests rollbacks and restores after the relevant history has expired.
 
-use crate::world::{ORDERS, World, eventually, put, rows, soon};
+use crate::world::{
+    CARTS, ORDERS, World, discard_tombstones, eventually, expire_history, json, put, rows, soon, write,
+};
+use skein_api::alerts::AlertKind;
+use skein_catalog::Command;
+use skein_catalog::geo::state::GeoChange;
 use skein_geo::Geo;
+use skein_model::{Cohort, Expect, HostId, RowOp, Ttl, TxClock, WriteOp};
+use skein_storage::engine::Keyspace;
 use skein_storage::rows::Rows;
 
 const AMS: usize = 0;
@@ -18,9 +25,7 @@ async fn gets(cell: &Geo, keys: &[&str]) {
 async fn forget_history(world: &World) {
     let now = world.cells[AMS].now();
     for cell in &world.cells {
-        let store = cell.monitor().replicas()[0].1.rows();
-        eventually("the history is forgotten", async || now < store.horizon(ORDERS)).await;
-        store.reclaim(&Rows::RECLAIMED).unwrap();
+        discard_tombstones(cell, ORDERS, now).await;
     }
 }
 
@@ -112,5 +117,98 @@ async fn a_rollback_is_detected_if_only_a_forgotten_deletion_was_lost() {
     world.become_equal().await;
     world.restart_from_snapshot(AMS).await;
     gets(&world.cells[AMS], &[]).await;
+    world.close().await;
+}
+
+/// Sets up two cells that are disconnected for longer than `keep`. Only ams knows that the rows
+/// have been deleted or have expired, and its history no longer shows when.
+async fn with_unreplicated_deletions() -> World {
+    let world = World::open(&[2, 1]).await;
+    let (ams, nyc) = (&world.cells[AMS], &world.cells[NYC]);
+    world.join("1s").await;
+    for (cell, key) in [(ams, "local"), (nyc, "remote"), (ams, "expired"), (ams, "kept")] {
+        put(cell, CARTS, key, Some("1")).await.unwrap();
+    }
+    world.become_equal().await;
+    world.cut(AMS, NYC, true);
+    let update = RowOp::new(CARTS, "expired".into(), WriteOp::Update(json("2")));
+    write(ams, vec![RowOp { ttl: Some(Ttl::fixed(1)), ..update }]).await.unwrap();
+    put(ams, CARTS, "local", None).await.unwrap();
+    let deleted = put(ams, CARTS, "remote", None).await.unwrap();
+    expire_history(ams, CARTS, deleted).await;
+    world
+}
+
+async fn both_have(world: &World, keys: &[&str]) {
+    let ams = &world.cells[AMS];
+    eventually("ams writes again", async || put(ams, CARTS, "after", Some("1")).await.is_ok()).await;
+    world.become_equal().await;
+    assert_eq!(Vec::from_iter(rows(ams, CARTS).await.into_iter().map(|row| row.0)), keys);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "takes ten seconds or more; .ci/run includes it"]
+async fn unreplicated_deletions_survive_resharding_and_a_forced_recovery() {
+    let world = with_unreplicated_deletions().await;
+    let ams = &world.cells[AMS];
+    let atlas = vec![Cohort::Settled { hosts: [HostId(1)].into() }; 4];
+    ams.admin().put_atlas(atlas, None, soon()).await.unwrap();
+    eventually("ams has four cohorts", async || {
+        ams.state().resharding.is_none() && ams.monitor().replicas().len() == 4
+    })
+    .await;
+    let change = GeoChange::RolledBack { lost: ams.now(), is_partial: true };
+    ams.change_catalog(Command::Geo { group: "shop".into(), change }, soon()).await.unwrap();
+    assert!(ams.group("shop").unwrap().rollback.is_some());
+    world.cut(AMS, NYC, false);
+    both_have(&world, &["after", "kept"]).await;
+
+    let now = ams.now();
+    for (_, cohort) in ams.monitor().replicas() {
+        eventually("the tombstones are released", async || now < cohort.rows().tombstone_horizon(CARTS))
+            .await;
+    }
+    world.close().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "takes ten seconds or more; .ci/run includes it"]
+async fn unreplicated_deletions_survive_a_restore() {
+    let mut world = with_unreplicated_deletions().await;
+    world.replace_with_backup(AMS).await;
+    expire_history(&world.cells[AMS], CARTS, world.cells[AMS].now()).await;
+    world.join("1s").await;
+    both_have(&world, &["after", "kept"]).await;
+    world.close().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn retained_tombstones_are_neither_visible_to_clients_nor_reclaimable() {
+    let world = with_unreplicated_deletions().await;
+    let ams = &world.cells[AMS];
+    assert_eq!(ams.read_boxed(CARTS, "local".into(), None, soon()).await.unwrap().time, TxClock::ZERO);
+    for (_, cohort) in ams.monitor().replicas() {
+        eventually("a reclaim leaves nothing to reclaim", async || {
+            cohort.rows().reclaim(&Rows::RECLAIMED).unwrap();
+            cohort.rows().reclaimable(Keyspace::Head).freed == 0
+        })
+        .await;
+    }
+    let update = RowOp::new(CARTS, "local".into(), WriteOp::Update(json("3")));
+    write(ams, vec![RowOp { expect: vec![Expect::NotAfter(TxClock::ZERO)], ..update }]).await.unwrap();
+    world.close().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_group_that_a_restored_cell_has_not_rejoined_raises_an_alert() {
+    let world = World::open(&[1, 1]).await;
+    let ams = &world.cells[AMS];
+    world.join("1s").await;
+    let change = GeoChange::Restored(Default::default());
+    ams.change_catalog(Command::Geo { group: "other".into(), change }, soon()).await.unwrap();
+    let is_stuck = || ams.alerts().list().iter().any(|it| it.kind == AlertKind::GroupStuck);
+    eventually("the alert is raised", async || is_stuck()).await;
+    ams.remove_group("other", soon()).await.unwrap();
+    eventually("the alert clears", async || !is_stuck()).await;
     world.close().await;
 }

@@ -4,12 +4,16 @@
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use skein_api::geo::document::{GeoDocument, GeoMember, SharedTable};
+use skein_backup::{CellSource, Depth, Job, RestoreOptions, Target};
 use skein_cell::{Cell, CellOptions, RequestError, ScanRequest, TxOutcome};
 use skein_geo::{Geo, Links};
+use skein_model::system_tables::REPLICATED_TOMBSTONES;
 use skein_model::{
-    CellId, Cohort, ContentType, HostId, RowOp, TableId, Transaction, TxClock, Value, WriteOp,
+    CellId, Cohort, ContentType, HostId, Retain, RowOp, TableId, Transaction, TxClock, Value, WriteOp,
 };
+use skein_storage::rows::Rows;
 use std::collections::{BTreeMap, BTreeSet};
+use std::hash::{BuildHasher, RandomState};
 use std::path::Path;
 use std::process::Command;
 use std::sync::{Arc, Mutex};
@@ -72,13 +76,17 @@ impl World {
         world
     }
 
-    async fn start(&self, id: CellId, dir: &Path) -> Geo {
-        let options = CellOptions {
+    fn options(id: CellId, dir: &Path) -> CellOptions {
+        CellOptions {
             disk_reserve_bytes: 0,
             log_segment_bytes: 8 << 20,
             scans_kept_for: Duration::from_millis(500),
             ..CellOptions::new(dir.to_owned(), HostId(1), id)
-        };
+        }
+    }
+
+    async fn start(&self, id: CellId, dir: &Path) -> Geo {
+        let options = World::options(id, dir);
         let cell =
             Geo::start(Cell::open(options).await.unwrap(), Arc::new(TestLinks(id, self.network.clone())));
         self.network.lock().unwrap().cells.insert(id, cell.clone());
@@ -100,6 +108,30 @@ impl World {
         let cell = self.start(id, copy.path()).await;
         self.cells.insert(at, cell);
         self.dirs.push(copy);
+    }
+
+    /// Takes a full backup of a cell, and replaces the cell with a new one restored from it.
+    pub async fn replace_with_backup(&mut self, at: usize) {
+        let (old, target, dir) = (self.cells.remove(at), Target::in_memory(), tempfile::tempdir().unwrap());
+        let (source, patience) = (CellSource::new(Cell::clone(&old)), Duration::from_secs(60));
+        let random = || RandomState::new().hash_one(());
+        let job = Job { source: &source, target: &target, random: &random, patience, progress: &|_| () };
+        // The second run also writes an increment, which is verified against its full backup.
+        for _ in 0..2 {
+            Box::pin(job.run(true)).await.unwrap();
+        }
+        let repository = target.find("").await.unwrap();
+        let verified = repository.verify(Depth::Read, &|_| ()).await.unwrap();
+        assert_eq!((verified.backups, verified.faults), (3, BTreeMap::new()));
+        self.network.lock().unwrap().cells.remove(&old.cell());
+        old.shutdown(patience).await;
+        let snapshot = repository.snapshot(None).await.unwrap();
+        let id = CellId(self.dirs.len() as u64);
+        let shape = RestoreOptions { cohorts: 2, history: false, users: true, schedule: true };
+        skein_backup::restore(World::options(id, dir.path()), &snapshot, shape, &|_| ()).await.unwrap();
+        let cell = self.start(id, dir.path()).await;
+        self.cells.insert(at, cell);
+        self.dirs.push(dir);
     }
 
     /// Applies the document in all cells, and waits for the initial copies.
@@ -212,4 +244,27 @@ pub async fn rows(cell: &Cell, table: TableId) -> Vec<(Bytes, Bytes)> {
         rows.extend(chunk.into_iter().map(|row| (row.key, row.value.unwrap().bytes)));
     }
     rows
+}
+
+/// Waits until a table's history up to a timestamp has expired, and reclaims the space.
+pub async fn expire_history(cell: &Cell, table: TableId, until: TxClock) {
+    for (_, cohort) in cell.monitor().replicas() {
+        eventually("the history has expired", async || until < cohort.rows().horizon(table)).await;
+        cohort.rows().reclaim(&Rows::RECLAIMED).unwrap();
+    }
+}
+
+/// Like [`expire_history`], but also discards the tombstones that other cells lack. To those cells,
+/// this looks as if they had been outside the group, or had lost the deletions in a rollback.
+pub async fn discard_tombstones(cell: &Cell, table: TableId, until: TxClock) {
+    let tables = [(REPLICATED_TOMBSTONES, Retain::Forever)].into();
+    let oldest = |table: Option<TableId>, _| table.map_or(TxClock::ZERO, |_| until);
+    for (_, cohort) in cell.monitor().replicas() {
+        eventually("the tombstones are released", async || {
+            cohort.raise_horizons(&tables, &oldest, cell.state().version, soon()).await.is_ok()
+                && until <= cohort.rows().tombstone_horizon(table)
+        })
+        .await;
+    }
+    expire_history(cell, table, until).await;
 }

@@ -11,8 +11,6 @@ use skein_model::{Origin, TxClock, TxId};
 use std::collections::BTreeMap;
 use xxhash_rust::xxh3::xxh3_64;
 
-/// The maximum age of a write that the link status may not yet reflect, in µs.
-const LAG_MICROS: u64 = 2_500_000;
 /// The clocks of a run are at most this far ahead, unless a whole cell has a wrong clock.
 const AHEAD_MICROS: u64 = 15_000_000;
 
@@ -137,7 +135,6 @@ impl Judge<'_> {
     /// within the replication lag of a destroyed region.
     fn winners(&self) -> Result<(), String> {
         let heads = &self.cells[0].heads;
-        let away_from = self.stage.facts.borrow().away_from.filter(|_| self.stage.plan.forgets);
         for (row, versions) in heads {
             ensure!(self.is_written(row, &versions[0]), "no client has written {row:?} as {versions:?}");
         }
@@ -156,20 +153,7 @@ impl Judge<'_> {
             for write in writes.iter().filter(has_to_last) {
                 let removes = |it: &RowWrite<'_>| !it.is_divergent && (it.value.is_none() || it.of.expires);
                 let is_right = match head {
-                    Some(head) if write.origin <= head.origin => true,
-                    // An older version may legitimately survive a deletion if the deleting cell
-                    // removed the tombstone before it received that version.
-                    Some(head) => {
-                        let is_unseen =
-                            |from| shown.is_none_or(|it| from < it.of.answered.saturating_add(LAG_MICROS));
-                        let is_later = |it: &&RowWrite<'_>| write.origin <= it.origin;
-                        row.table != ORDERS
-                            && away_from.is_some_and(is_unseen)
-                            && writes
-                                .iter()
-                                .filter(is_later)
-                                .any(|it| removes(it) && it.origin.site != head.origin.site)
-                    }
+                    Some(head) => write.origin <= head.origin,
                     None => {
                         writes.iter().any(|it| write.origin <= it.origin && removes(it))
                             || self.open(row).any(|(of, value)| value.is_none() || of.expires)

@@ -183,9 +183,6 @@ pub struct Facts {
     /// The time after which no full sync is needed. From then on, batches must be replicated
     /// atomically and in order.
     pub steady_from: Option<u64>,
-    /// The time after which a cell may have missed deletions whose tombstones have since been
-    /// garbage-collected.
-    pub away_from: Option<u64>,
     /// When the first failover began.
     pub taken_over_at: Option<u64>,
     /// Whether a failover has abandoned two cells, in which case both copies of a write may have

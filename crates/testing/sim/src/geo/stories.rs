@@ -278,7 +278,6 @@ impl Stage {
 
     /// Fails over while the old writer is still running.
     async fn take_over_from_the_living(&self) -> Result<(), String> {
-        self.facts.borrow_mut().away_from = Some(self.micros());
         if self.draw(4) != 0 {
             self.isolate(0);
         }
@@ -326,7 +325,6 @@ impl Stage {
     /// Makes a cell unreachable for longer than the retention period.
     async fn lapse(&self) {
         self.pause(2_000).await;
-        self.facts.borrow_mut().away_from = Some(self.micros());
         self.isolate(self.pick(&self.living()));
         self.pause(7_000).await;
         self.wan.heal();
@@ -378,7 +376,6 @@ impl Stage {
     /// Replaces the first cell, which may still be the writer, with a cell restored from a backup.
     async fn restore(&self) -> Result<(), String> {
         self.pause(1_000).await;
-        self.facts.borrow_mut().away_from = Some(self.micros());
         let snapshot = self.back_up(0).await?;
         self.pause(if self.plan.forgets { 4_000 } else { 2_000 }).await;
         self.destroy().await?;

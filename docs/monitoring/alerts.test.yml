@@ -151,7 +151,7 @@ tests:
           - exp_labels: { job: skein, instance: db1, name: token-expiring, severity: ticket }
             exp_annotations:
               summary: "token-expiring on db1"
-              description: "Run skein status to see which certificate or token expires, and when."
+              description: "Run skein status to see which certificate, CA or token expires, and when."
       - { eval_time: 2m, alertname: SkeinCredentialExpiring, exp_alerts: [] }
     promql_expr_test:
       - { expr: count(ALERTS), eval_time: 1m, exp_samples: [{ labels: "{}", value: 1 }] }

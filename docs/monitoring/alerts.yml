@@ -68,4 +68,4 @@ groups:
         labels: { severity: ticket }
         annotations:
           summary: "{{ $labels.name }} on {{ $labels.instance }}"
-          description: "Run skein status to see which certificate or token expires, and when."
+          description: "Run skein status to see which certificate, CA or token expires, and when."

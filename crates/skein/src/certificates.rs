@@ -3,11 +3,12 @@
 
 use crate::cert::{read_pem, replace_pem};
 use crate::config::{CheckedConfig, HttpsFiles, TlsFiles};
-use skein_api::alerts::{AlertKind, expires_soon};
+use skein_api::alerts::AlertKind;
 use skein_cell::Cell;
 use skein_cli::error::{CliError, Exit};
 use skein_client::host_of;
 use skein_model::HostId;
+use skein_model::access::expires_soon;
 use skein_transport::cert::{make_ca, make_peer};
 use skein_transport::{Https, Tls, TlsError};
 use std::collections::BTreeMap;
@@ -149,19 +150,27 @@ impl Certificates {
     fn watch_expiry(&self, cell: &Cell) {
         let peers = self.peers.as_ref().map(|tls| ("peers", tls.valid()));
         let clients = self.https.as_ref().map(|https| ("clients", https.valid()));
+        let ca = self.peers.as_ref().and_then(Tls::ca_valid).map(|valid| ("ca", valid));
         let mut alerts = BTreeMap::new();
-        for (whom, (from, until)) in peers.into_iter().chain(clients) {
+        for (whom, (from, until)) in peers.into_iter().chain(clients).chain(ca) {
             let since = |start| until.duration_since(start).unwrap_or_default();
             metrics::gauge!("skein_tls_ends_seconds", "for" => whom).set(since(UNIX_EPOCH).as_secs_f64());
             let left = since(SystemTime::now());
             if expires_soon(since(from), left) {
                 let verb = if left.is_zero() { "expired" } else { "expires" };
                 let at = humantime::format_rfc3339_seconds(until);
-                let detail = format!(
-                    "the certificate {verb} at {at}, after which {whom} will reject this host; replace \
-                        its files"
-                );
-                alerts.insert(format!("certificate of {} for {whom}", self.host), detail);
+                let (subject, advice) = match whom {
+                    // Peers ignore the validity period of a trust anchor, but OpenSSL checks it.
+                    "ca" => (
+                        format!("CA certificate of {}", self.host),
+                        "clients that rely on this CA may reject this host; renew or rotate the CA".into(),
+                    ),
+                    _ => (
+                        format!("certificate of {} for {whom}", self.host),
+                        format!("{whom} will reject this host; replace its files"),
+                    ),
+                };
+                alerts.insert(subject, format!("the certificate {verb} at {at}, after which {advice}"));
             }
         }
         cell.alerts().set(AlertKind::CertificateExpiring, alerts);

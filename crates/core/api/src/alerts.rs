@@ -65,9 +65,9 @@ pub enum AlertKind {
     RecoveryNeeded,
     /// A background job has crashed, or has been failing for five minutes.
     JobFailing,
-    /// One of this peer's certificates is about to expire or has expired.
+    /// One of this peer's certificates, or its CA, is about to expire or has expired.
     CertificateExpiring,
-    /// A token is about to expire and has no replacement.
+    /// A token is about to expire or has expired, and has no replacement.
     TokenExpiring,
     /// This cell has lost writes that it had already replicated, and is fetching them back from the
     /// other cells.
@@ -169,12 +169,6 @@ impl AlertKind {
     pub fn stops_rows(self) -> bool {
         matches!(self, AlertKind::NotServing | AlertKind::ReplicaFailed | AlertKind::LogFailed)
     }
-}
-
-/// Whether a credential with this validity period and this much time left warrants an alert. Tools
-/// that renew short-lived credentials do so before the last fifth of the period.
-pub fn expires_soon(lifetime: Duration, left: Duration) -> bool {
-    left <= (lifetime / 5).min(Duration::from_secs(14 * 86_400))
 }
 
 /// A currently active fault.

@@ -131,7 +131,7 @@ pub const METRICS: &[(MetricKind, &str, &str)] = &[
     (Counter, "skein_scan_write_pauses_total", "Number of times that writes were paused briefly so that a multi-cohort scan could proceed."),
     (Gauge, "skein_store_bytes", "Bytes of stored rows on disk, by keyspace."),
     (Gauge, "skein_store_memtable_bytes", "Bytes of rows in write buffers."),
-    (Gauge, "skein_tls_ends_seconds", "Unix timestamp at which the certificate for client or peer connections expires."),
+    (Gauge, "skein_tls_ends_seconds", "Unix timestamp at which the certificate for clients, for peers, or of the peer's CA expires."),
     (Counter, "skein_transactions_recovered_total", "Multi-cohort transactions completed by a peer other than their coordinator."),
     (Counter, "skein_versions_reclaimed_total", "Old versions and deletions removed from disk."),
     (Counter, "skein_watch_bytes_total", "Bytes sent to watchers."),

@@ -58,7 +58,7 @@ pub use error::{AccessError, AccessFault, AccessProblem};
 pub use principal::{Action, FIRST_ADMIN, Forbidden, Login, Principal};
 pub use refusal::{AccessRefusal, LoginError};
 pub use right::{CellPermission, Permission, RowPermission, RowScope};
-pub use state::{AccessState, AccessStateFault, Caller, NewToken, Replaced, TokenRecord};
+pub use state::{AccessState, AccessStateFault, Caller, NewToken, Replaced, TokenRecord, expires_soon};
 pub use token::{AccessToken, Secret, SecretHash, TokenError, TokenId, TokenIdError};
 
 /// A parsed access list. It refers to tables by name, without checking that they exist.

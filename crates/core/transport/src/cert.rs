@@ -134,4 +134,35 @@ mod tests {
         let bad = make_peer(&other, HostId(1), &["nö".into()]);
         assert!(matches!(bad, Err(CertError::Name { .. })));
     }
+
+    #[test]
+    fn only_the_cas_that_a_certificate_depends_on_limit_its_validity() {
+        let params = |name: &str, year: i32| {
+            let mut params = CertificateParams::default();
+            params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+            params.distinguished_name.push(DnType::CommonName, name);
+            params.not_after = rcgen::date_time_ymd(year, 1, 1);
+            params
+        };
+        let [root_key, other_key, middle_key] = [(); 3].map(|()| KeyPair::generate().unwrap());
+        let root = params("root", 2001).self_signed(&root_key).unwrap().pem();
+        let renewed = params("root", 2030).self_signed(&root_key).unwrap().pem();
+        let unrelated = params("root", 2000).self_signed(&other_key).unwrap().pem();
+        let issuer = Issuer::from_ca_cert_pem(&root, root_key).unwrap();
+        let middle = params("middle", 2040).signed_by(&middle_key, &issuer).unwrap().pem();
+        let ca = Pem { certificate: middle.clone(), key: middle_key.serialize_pem() };
+        let own = make_peer(&ca, HostId(1), &[]).unwrap();
+        let chain = format!("{}{middle}", own.certificate);
+        for (cas, chain, year) in [
+            (root.clone(), &chain, Some(2001)),
+            (format!("{unrelated}{root}"), &chain, Some(2001)),
+            (format!("{root}{renewed}"), &chain, Some(2030)),
+            (format!("{middle}{root}"), &own.certificate, Some(2001)),
+            (unrelated, &chain, None),
+        ] {
+            let found = Tls::from_pem(&cas, chain, &own.key).unwrap().ca_valid();
+            let expiry = year.map(|year| std::time::SystemTime::from(rcgen::date_time_ymd(year, 1, 1)));
+            assert_eq!(found.map(|(_, until)| until), expiry);
+        }
+    }
 }

@@ -31,6 +31,7 @@ struct Parts {
     own: CertificateDer<'static>,
     /// The validity period of the earliest-expiring certificate in this peer's chain.
     valid: (SystemTime, SystemTime),
+    ca_valid: Option<(SystemTime, SystemTime)>,
     verifier: Arc<Chain>,
 }
 
@@ -87,6 +88,8 @@ impl Tls {
         let chain = certificates("the certificate", chain)?;
         let own = chain[0].clone();
         let valid = first_to_expire(&chain)?;
+        let cas = certificates("the CA's certificate", ca)?;
+        let ca_valid = ca_validity(&cas, &chain, valid.1, provider.signature_verification_algorithms);
         let key = private_key(key)?;
         let unusable = |error: &dyn fmt::Display| TlsError::Unusable(error.to_string());
         let clients = WebPkiClientVerifier::builder_with_provider(roots.clone(), provider.clone())
@@ -115,6 +118,7 @@ impl Tls {
             connector: TlsConnector::from(Arc::new(client)),
             own,
             valid,
+            ca_valid,
             verifier,
         }))))
     }
@@ -132,6 +136,12 @@ impl Tls {
     /// The validity period of the earliest-expiring certificate in this peer's chain.
     pub fn valid(&self) -> (SystemTime, SystemTime) {
         read_locked(&self.0).valid
+    }
+
+    /// The validity period of the earliest-expiring trusted CA that this peer's chain depends on.
+    /// `None` if no trusted CA has signed the chain.
+    pub fn ca_valid(&self) -> Option<(SystemTime, SystemTime)> {
+        read_locked(&self.0).ca_valid
     }
 
     /// Verifies a connected peer's certificate chain again, against the current CAs and time.
@@ -264,6 +274,37 @@ pub(crate) fn check_date(certificate: &CertificateDer<'_>, now: SystemTime) -> R
 pub(crate) fn first_to_expire(chain: &[CertificateDer<'_>]) -> Result<(SystemTime, SystemTime), TlsError> {
     let issuers = chain[1..].iter().filter_map(|it| valid(it).ok());
     Ok(issuers.fold(valid(&chain[0])?, |a, b| if b.1 < a.1 { b } else { a }))
+}
+
+/// Implements [`Tls::ca_valid`]. `at` is a time at which the non-empty `chain` is valid. If several
+/// CAs are alternatives, as after a renewal with the same key, the last to expire counts.
+fn ca_validity(
+    cas: &[CertificateDer<'static>],
+    chain: &[CertificateDer<'static>],
+    at: SystemTime,
+    algorithms: WebPkiSupportedAlgorithms,
+) -> Option<(SystemTime, SystemTime)> {
+    let own = ParsedCertificate::try_from(&chain[0]).ok()?;
+    let at = UnixTime::since_unix_epoch(at.duration_since(UNIX_EPOCH).ok()?);
+    let expiry = |ca: &CertificateDer<'static>| valid(ca).ok().map(|(_, until)| until);
+    let anchors = cas.iter().filter(|&ca| {
+        let mut root = RootCertStore::empty();
+        root.add(ca.clone()).is_ok()
+            && verify_server_cert_signed_by_trust_anchor(&own, &root, &chain[1..], at, algorithms.all).is_ok()
+    });
+    // The trust anchor may be an intermediate CA whose own issuers are listed too.
+    let path = std::iter::successors(anchors.max_by_key(|&ca| expiry(ca)), |&child| {
+        cas.iter().filter(|&ca| is_named_issuer(ca, child)).max_by_key(|&ca| expiry(ca))
+    });
+    path.take(cas.len()).filter_map(|ca| valid(ca).ok()).min_by_key(|(_, until)| *until)
+}
+
+/// Whether `child` names `ca` as its issuer, and is not self-issued.
+fn is_named_issuer(ca: &CertificateDer<'_>, child: &CertificateDer<'_>) -> bool {
+    let Ok((_, ca)) = x509_parser::parse_x509_certificate(ca) else { return false };
+    let Ok((_, child)) = x509_parser::parse_x509_certificate(child) else { return false };
+    let issuer = child.issuer().as_raw();
+    issuer == ca.subject().as_raw() && issuer != child.subject().as_raw()
 }
 
 /// The validity period of a certificate.

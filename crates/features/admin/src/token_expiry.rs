@@ -1,17 +1,14 @@
-//! Warns of tokens that are about to expire.
+//! Warns of tokens that are about to expire, or have expired without a replacement.
 
-use skein_api::alerts::{AlertKind, expires_soon};
+use skein_api::alerts::AlertKind;
 use skein_api::format::moment;
 use skein_cell::{Cell, Job, JobReport, JobResult, Next, Placement};
 use skein_model::TxClock;
-use skein_model::access::{AccessState, TokenRecord};
+use skein_model::access::AccessState;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 const PERIOD: Duration = Duration::from_secs(1);
-/// A token with a TTL no longer than this is treated as a session token (such as the console's),
-/// provided that its user has another token that expires later.
-const SESSION_MAX: Duration = Duration::from_secs(86_400);
 
 /// The `watch-tokens` job.
 pub(crate) struct WatchTokens;
@@ -36,22 +33,10 @@ impl Job for WatchTokens {
 /// anyone with the `observe` permission.
 fn expiring(access: &AccessState, now: TxClock) -> BTreeMap<String, String> {
     let mut alerts = BTreeMap::new();
-    for (id, token) in access.tokens() {
-        let Some(ends) = token.ends else { continue };
-        let left_at = |time: TxClock| Duration::from_micros(ends.0.saturating_sub(time.0));
-        let lifetime = left_at(token.created);
-        // Suppress the alert for a token that has a replacement. A token issued before the warning
-        // period is not assumed to be a replacement, because it may belong to another client with
-        // the same user.
-        let is_successor = |other: &TokenRecord| {
-            let is_later = other.user == token.user && other.ends.is_none_or(|other| ends < other);
-            other.replaces == Some(id)
-                || is_later && (expires_soon(lifetime, left_at(other.created)) || lifetime <= SESSION_MAX)
-        };
-        if expires_soon(lifetime, left_at(now)) && !access.tokens().any(|(_, other)| is_successor(other)) {
-            let detail = format!("the token expires at {}; `skein user list` shows its owner", moment(ends));
-            alerts.insert(format!("token {id}"), detail);
-        }
+    for (id, ends) in access.expiring_tokens(now) {
+        let verb = if ends <= now { "expired" } else { "expires" };
+        let detail = format!("the token {verb} at {}; `skein user list` shows its owner", moment(ends));
+        alerts.insert(format!("token {id}"), detail);
     }
     alerts
 }

@@ -5,6 +5,7 @@
 //! argument and have no other external inputs.
 
 mod callers;
+mod expiry;
 mod stored;
 
 use super::bound::BoundList;
@@ -21,6 +22,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
 pub use callers::Caller;
+pub use expiry::expires_soon;
 pub use stored::AccessStateFault;
 
 /// The current access list, user numbers and tokens. The default state has no users.
@@ -52,12 +54,6 @@ pub struct TokenRecord {
     pub ends: Option<TxClock>,
     /// The older token that this token replaces.
     pub replaces: Option<TokenId>,
-}
-
-impl TokenRecord {
-    fn is_over(&self, now: TxClock) -> bool {
-        self.ends.is_some_and(|ends| ends <= now)
-    }
 }
 
 /// A token to add.
@@ -283,7 +279,7 @@ impl AccessState {
     }
 
     /// Adds a token to a user. If the new token replaces an old token, also limits how long the old
-    /// token remains valid.
+    /// token remains valid. Removes the user's expired tokens.
     pub fn add_token(&self, new: &NewToken, now: TxClock) -> Result<AccessState, AccessRefusal> {
         let NewToken { id, user, hash, ends, replaces } = new;
         let number = self.number(user)?;
@@ -299,7 +295,7 @@ impl AccessState {
             let old = old.ok_or(AccessRefusal::UnknownToken { id: *id })?;
             old.ends = Some(old.ends.map_or(*ends, |before| before.min(*ends)));
         }
-        next.tokens.retain(|_, token| !token.is_over(now));
+        next.tokens.retain(|_, token| token.user != number || !token.is_over(now));
         if TOKENS_PER_USER_MAX <= next.tokens.values().filter(|token| token.user == number).count() {
             return Err(AccessRefusal::TooManyTokens { user: user.clone() });
         }
@@ -324,14 +320,6 @@ impl AccessState {
         next.tokens.remove(&id).ok_or(AccessRefusal::UnknownToken { id })?;
         next.record_revoked_token(id);
         Ok(next)
-    }
-
-    /// Removes expired tokens. A removed token stays invalid even if the clock is set back. Returns
-    /// `None` if no token has expired.
-    pub fn expire(&self, now: TxClock) -> Option<AccessState> {
-        let mut next = self.next();
-        next.tokens.retain(|_, token| !token.is_over(now));
-        (next.tokens.len() < self.tokens.len()).then_some(next)
     }
 
     fn next(&self) -> AccessState {

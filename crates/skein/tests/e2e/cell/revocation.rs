@@ -266,3 +266,35 @@ fn a_certificate_warns_before_it_expires_and_its_connections_end_afterwards() {
     second.server.clears("certificate-expiring");
     second.put("/table/1?key=a", "2");
 }
+
+#[test]
+fn an_expiring_ca_warns_until_no_certificate_depends_on_it() {
+    let Some(clock) = Clock::new("+0") else { return };
+    let ground = Ground::new();
+    let tls = path(&ground, "tls");
+    fs::create_dir_all(&tls).unwrap();
+    let write = |name: &str, pem: &str| fs::write(format!("{tls}/{name}"), pem).unwrap();
+    let (mut params, key) = (rcgen::CertificateParams::default(), rcgen::KeyPair::generate().unwrap());
+    params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
+    params.distinguished_name.push(rcgen::DnType::CommonName, "old CA");
+    params.not_after = (SystemTime::now() + Duration::from_secs(86_400)).into();
+    let old = params.self_signed(&key).unwrap().pem();
+    let new = skein_transport::cert::make_ca().unwrap();
+    write("both.pem", &format!("{old}{}", new.certificate));
+    write("ca.pem", &old);
+    write("ca.key", &key.serialize_pem());
+    issue(&tls, FIRST, 100);
+    let flags = format!(
+        "--init --cell 1 --host {FIRST} --peer-tls-ca {tls}/both.pem --peer-tls-cert {tls}/{FIRST}.pem \
+         --peer-tls-key {tls}/{FIRST}.key"
+    );
+    let flags: Vec<&str> = flags.split(' ').collect();
+    let peer = Peer { host: FIRST, server: clock.start(&flags, &ground.dir(FIRST)) };
+    peer.put_atlas(&[&[FIRST]]);
+    peer.server.raises("certificate-expiring");
+    write("ca.pem", &new.certificate);
+    write("ca.key", &new.key);
+    issue(&tls, FIRST, 100);
+    signal(&peer, Signal::HUP);
+    peer.server.clears("certificate-expiring");
+}

@@ -29,6 +29,39 @@ fn a_token_identifies_its_user_until_it_ends() {
     assert_eq!(login(&state, &web, u64::MAX).as_deref(), Ok("web"));
 }
 
+fn day(number: u64) -> TxClock {
+    TxClock(number * 86_400_000_000)
+}
+
+#[test]
+fn an_expired_token_warns_until_it_is_replaced_or_revoked() {
+    let web = NewToken { ends: Some(day(90)), ..new_token(1, "web") };
+    let live = state("user web { }; user me { };").add_token(&web, NOW).unwrap();
+    let warning = [(web.id, day(90))];
+    assert!(live.expiring_tokens(day(70)).is_empty());
+    assert_eq!(live.expiring_tokens(day(80)), warning);
+    let expired = live.expire(day(90)).unwrap().add_token(&new_token(2, "me"), day(91)).unwrap();
+    assert_eq!(expired.expiring_tokens(day(91)), warning);
+    assert_eq!(expired.expire(day(92)), None);
+    // Setting the clock back revives neither the token nor a connection that used it.
+    let principal = live.authenticate(web.id, &web.hash, NOW).unwrap();
+    assert_eq!(login(&expired, &web, NOW.0), Err(LoginError::Unknown));
+    assert_eq!(expired.renew(&principal, NOW), Err(LoginError::Expired));
+    for cleared in [expired.revoke_token(web.id), expired.add_token(&new_token(3, "web"), day(92))] {
+        assert!(cleared.unwrap().expiring_tokens(day(92)).is_empty());
+    }
+}
+
+#[test]
+fn an_expired_token_leaves_no_tombstone_if_it_was_short_lived_or_replaced() {
+    let session = NewToken { ends: Some(day(1)), ..new_token(1, "me") };
+    let old = NewToken { ends: Some(day(90)), ..new_token(2, "web") };
+    let state = state("user web { }; user me { };").add_token(&session, NOW).unwrap();
+    let state = state.add_token(&old, NOW).unwrap().add_token(&new_token(3, "web"), day(80)).unwrap();
+    assert!(state.expiring_tokens(day(90)).is_empty());
+    assert_eq!(state.expire(day(90)).unwrap().tokens().count(), 1);
+}
+
 #[test]
 fn revoked_tokens_are_unknown() {
     let state = state("user web { }; user me { };");

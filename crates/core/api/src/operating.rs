@@ -16,7 +16,9 @@ pub use plan::{leaders_after, needs_consent, plan};
 pub use reshard::progress;
 pub use schedule::{BalanceRun, BalanceSchedule, Balancing};
 pub use spread::{Over, Proposal, SpreadRequest, propose};
-pub use verdict::{CellProblem, Diagnosis, diagnose, explain};
+pub use verdict::{
+    CellProblem, Diagnosis, VoterSet, are_voters_changing, diagnose, explain, voter_sets, working_peers,
+};
 
 use serde_json::{Value, json};
 use skein_model::HostId;

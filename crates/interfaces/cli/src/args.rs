@@ -92,7 +92,7 @@ pub struct StatusArgs {
     /// Print JSON
     #[arg(long)]
     pub json: bool,
-    /// Exit with code 1 unless the cell is healthy
+    /// Exit with code 1 unless the cell is healthy and stable
     #[arg(long)]
     pub check: bool,
 }

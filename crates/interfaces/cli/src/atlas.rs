@@ -268,11 +268,14 @@ async fn watch(admin: &mut Connection, args: &AdminArgs) -> Result<Exit, CliErro
     }
 }
 
-/// The reason, if any, that this peer cannot serve all rows yet even though all cohorts have
-/// settled.
+/// The reason, if any, that this peer cannot reliably serve all rows yet even though all cohorts
+/// have settled.
 async fn not_serving(admin: &mut Connection, status: &CellStatus) -> Option<String> {
     if let Some(cohort) = status.cohorts.iter().find(|cohort| cohort.leader.is_none()) {
         return Some(format!("cohort {} has no leader", cohort.index));
+    }
+    if operating::are_voters_changing(status) {
+        return Some("a change of voters has not committed".to_owned());
     }
     if let Some(found) = status.alerts.iter().find(|it| it.alert.kind == AlertKind::NotServing) {
         return Some(format!("{}: {}", found.alert.subject, found.alert.detail));

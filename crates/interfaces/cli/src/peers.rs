@@ -11,6 +11,7 @@ use crate::progress;
 use crate::signals::Stops;
 use crate::status::fetch;
 use http::{Method, StatusCode};
+use skein_api::operating::{voter_sets, working_peers};
 use skein_api::peer_names::PeerLabels;
 use skein_api::status::{CellStatus, CohortStatus, Health};
 use skein_model::HostId;
@@ -40,7 +41,7 @@ pub async fn drain(args: DrainArgs) -> Result<Exit, CliError> {
     loop {
         let status = fetch(&mut admin, &args.admin, what).await?;
         let (held, risk) = (Held::of(&status), QuorumRisk::of(&status));
-        if held.is_nothing() && risk.down.is_empty() {
+        if held.is_nothing() && risk.down.is_empty() && !risk.changing {
             if risk.too_few_voters {
                 output::err(
                     "warning: a cohort or the catalog has fewer than three voting replicas, and will be \
@@ -69,11 +70,19 @@ pub async fn drain(args: DrainArgs) -> Result<Exit, CliError> {
         if deadline <= Instant::now() {
             if !risk.down.is_empty() {
                 return Err(CliError::new(Exit::Failed, "stopping this peer would cause a loss of quorum")
-                    .because(format!("other voters are still down after {}: {down}", args.within))
+                    .because(format!(
+                        "other voters are down, faulty or catching up after {}: {down}",
+                        args.within
+                    ))
                     .next(
-                        "restart or replace those peers and run this command again, or end the drain with \
-                         `skein rejoin`",
+                        "restart or replace the peers that are down and run this command again, or end the \
+                         drain with `skein rejoin`",
                     ));
+            }
+            if risk.changing {
+                return Err(CliError::new(Exit::Failed, "stopping this peer could cause a loss of quorum")
+                    .because(format!("voters are still changing after {}", args.within))
+                    .next("run this command again to continue waiting"));
             }
             return Err(CliError::new(
                 Exit::Failed,
@@ -86,6 +95,7 @@ pub async fn drain(args: DrainArgs) -> Result<Exit, CliError> {
             ));
         }
         let text = match risk.down.is_empty() {
+            true if risk.changing => "waiting for a change of voters to commit".to_owned(),
             true => held.describe(),
             false => format!("waiting for {down} to return, because this peer is needed for a quorum"),
         };
@@ -237,26 +247,23 @@ struct QuorumRisk {
     down: BTreeSet<HostId>,
     /// Whether the peer votes in a group that is too small to tolerate losing any voter.
     too_few_voters: bool,
+    /// Whether any group is changing its voters. The status may omit the old voters, so this peer
+    /// may be needed even by a group that does not list it.
+    changing: bool,
 }
 
 impl QuorumRisk {
     fn of(status: &CellStatus) -> QuorumRisk {
-        let healthy = status.peers.iter().filter(|peer| peer.health == Health::Healthy);
-        let up: BTreeSet<HostId> = healthy.map(|peer| peer.host).chain([status.host]).collect();
-        let cohorts = status.cohorts.iter().map(|cohort| match cohort.replicas.is_empty() {
-            // Only a leader reports the replicas, so fall back to the atlas.
-            true => cohort.origin.clone(),
-            false => cohort.replicas.iter().filter(|it| it.votes).map(|it| it.host).collect(),
-        });
-        let catalog: BTreeSet<HostId> =
-            status.catalog.members.iter().filter(|it| it.votes != Some(false)).map(|it| it.host).collect();
-        let mut risk = QuorumRisk::default();
-        for voters in cohorts.chain([catalog]).filter(|voters| voters.contains(&status.host)) {
-            let remaining = voters.intersection(&up).count() - 1;
-            if voters.len() < 3 {
+        let (up, groups) = (working_peers(status), voter_sets(status));
+        let mut risk = QuorumRisk { changing: groups.iter().any(|it| it.changing), ..QuorumRisk::default() };
+        for voters in groups.iter().filter(|voters| voters.hosts.contains(&status.host)) {
+            let others = voters.hosts.iter().copied().filter(|host| *host != status.host);
+            let (remaining, down): (Vec<HostId>, Vec<HostId>) =
+                others.partition(|host| up.contains(host) && !voters.catching_up.contains(host));
+            if voters.hosts.len() < 3 {
                 risk.too_few_voters = true;
-            } else if remaining <= voters.len() / 2 {
-                risk.down.extend(voters.difference(&up).copied());
+            } else if remaining.len() <= voters.hosts.len() / 2 {
+                risk.down.extend(down);
             }
         }
         risk
@@ -406,5 +413,29 @@ mod tests {
         assert_eq!(cohorts(&[7]), "cohort 7");
         assert_eq!(cohorts(&[1, 2]), "cohorts 1, 2");
         assert_eq!(cohorts(&[0; 9]), "9 cohorts");
+    }
+
+    #[test]
+    fn a_drain_does_not_rely_on_a_voter_whose_log_has_failed() {
+        use skein_api::alerts::{Alert, AlertKind};
+        let three = ["0x1", "0x2", "0x3"];
+        let mut status = status(json!([cohort(0, "0x2", &three)]), "0x2", &three);
+        let alert = Alert { kind: AlertKind::LogFailed, subject: String::new(), detail: String::new() };
+        status.alerts.push(skein_api::status::ReportedAlert { alert, reported_by: HostId(3) });
+        assert_eq!(QuorumRisk::of(&status).down, BTreeSet::from([HostId(3)]));
+    }
+
+    #[test]
+    fn a_drain_waits_until_a_promotion_has_committed() {
+        let three = ["0x1", "0x2", "0x3"];
+        let mut status = status(json!([cohort(0, "0x2", &three)]), "0x2", &three);
+        status.catalog.members[2].votes = Some(false);
+        assert_eq!(QuorumRisk::of(&status).down, BTreeSet::from([HostId(3)]));
+        status.catalog.members[2].votes = Some(true);
+        for changing in [true, false] {
+            status.catalog.voters_changing = changing;
+            let risk = QuorumRisk::of(&status);
+            assert_eq!((risk.changing, risk.down.len()), (changing, 0));
+        }
     }
 }

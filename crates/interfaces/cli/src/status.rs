@@ -8,7 +8,7 @@ use crate::output;
 use crate::output::columns;
 use http::Method;
 use skein_api::format::size;
-use skein_api::operating::{self, diagnose};
+use skein_api::operating::{self, VoterSet, diagnose, voter_sets};
 use skein_api::peer_names::PeerLabels;
 use skein_api::status::{CellStatus, CohortState, CohortStatus, Health, MoveStatus, PeerStatus};
 use skein_model::HostId;
@@ -25,6 +25,10 @@ pub async fn run(args: StatusArgs) -> Result<Exit, CliError> {
     } else {
         output::verdict(diagnose(&status).well, render(&status).trim_end());
         crate::geo::summary(&mut admin).await.into_iter().for_each(output::out);
+    }
+    if args.check && diagnose(&status).well && !voter_sets(&status).iter().all(VoterSet::is_stable) {
+        output::err("voters are changing or catching up; wait before you stop a peer");
+        return Ok(Exit::Failed);
     }
     Ok(if args.check && !diagnose(&status).well { Exit::Failed } else { Exit::Done })
 }

@@ -4,7 +4,7 @@
 use crate::alerts::{Alert, AlertKind};
 use crate::format::count;
 use crate::peer_names::PeerLabels;
-use crate::status::{CellStatus, Health, ReportedAlert};
+use crate::status::{CellStatus, Health, ReplicaStatus, ReportedAlert};
 use serde::Serialize;
 use skein_model::HostId;
 use std::collections::{BTreeMap, BTreeSet};
@@ -39,7 +39,7 @@ pub struct CellProblem {
 /// Diagnoses the health of a cell from its status.
 pub fn diagnose(status: &CellStatus) -> Diagnosis {
     let alerts = with_coming_alerts(status);
-    let may_fail = may_fail(status, &alerts);
+    let may_fail = may_fail(status);
     let faults = faults(status, &alerts);
     let verdict = if faults.is_empty() { "Healthy".to_owned() } else { faults.join(", ") };
     let is_unavailable = alerts.iter().any(|it| it.alert.kind == AlertKind::NoMajority);
@@ -109,19 +109,55 @@ fn has_three_replicas(status: &CellStatus) -> bool {
 
 /// Whether any Raft group is changing its voters. Until the change commits, the group also needs a
 /// majority of its old voters, which may be a single peer.
-fn are_voters_changing(status: &CellStatus) -> bool {
+pub fn are_voters_changing(status: &CellStatus) -> bool {
     status.catalog.voters_changing || status.cohorts.iter().any(|cohort| cohort.voters_changing)
 }
 
-/// The number of additional voter failures that the most vulnerable Raft group can tolerate without
-/// losing quorum. A voter whose state is uncertain is treated as failed.
-fn may_fail(status: &CellStatus, alerts: &[ReportedAlert]) -> Option<usize> {
-    if status.cohorts.is_empty() {
-        return None;
+/// The voters of one Raft group.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct VoterSet {
+    /// The hosts of which a majority is needed.
+    pub hosts: BTreeSet<HostId>,
+    /// The hosts that do not help to form a quorum even if they are up, because they lack the data.
+    pub catching_up: BTreeSet<HostId>,
+    /// Whether the configuration is joint or uncommitted, so a majority of `hosts` may not suffice.
+    pub changing: bool,
+}
+
+impl VoterSet {
+    /// Whether any majority of the hosts is a quorum.
+    pub fn is_stable(&self) -> bool {
+        !self.changing && self.catching_up.is_empty()
     }
-    if lacks_catalog(status) || !leaderless(status).is_empty() || are_voters_changing(status) {
-        return Some(0);
-    }
+}
+
+/// The voters of each cohort, followed by those of the catalog.
+pub fn voter_sets(status: &CellStatus) -> Vec<VoterSet> {
+    let stores: BTreeMap<_, _> = status.peers.iter().filter_map(|it| Some((it.host, it.store?))).collect();
+    // A lost replica remains a voter until its successor on the same host has been promoted.
+    let lacks_data = |it: &&ReplicaStatus| {
+        !it.votes || it.copy.is_some() || stores.get(&it.host).is_some_and(|store| *store != it.store)
+    };
+    let cohorts = status.cohorts.iter().map(|cohort| {
+        let voters = cohort.replicas.iter().filter(|it| it.votes).map(|it| it.host);
+        // Only a leader reports the replicas, so fall back to the atlas.
+        let hosts = if cohort.replicas.is_empty() { cohort.origin.clone() } else { voters.collect() };
+        let lacking = cohort.replicas.iter().filter(lacks_data).map(|it| it.host);
+        let catching_up = lacking.filter(|host| hosts.contains(host)).collect();
+        VoterSet { hosts, catching_up, changing: cohort.voters_changing }
+    });
+    // A catalog member without a vote may be replacing a lost voter, so it counts as one.
+    let members = &status.catalog.members;
+    let catalog = VoterSet {
+        hosts: members.iter().map(|it| it.host).collect(),
+        catching_up: members.iter().filter(|it| it.votes == Some(false)).map(|it| it.host).collect(),
+        changing: status.catalog.voters_changing,
+    };
+    cohorts.chain([catalog]).collect()
+}
+
+/// The peers that can be relied on for a quorum: they are up, and report no storage fault.
+pub fn working_peers(status: &CellStatus) -> BTreeSet<HostId> {
     let is_about = |host: HostId, it: &ReportedAlert| match it.alert.kind {
         AlertKind::PeerDown | AlertKind::HostMissing => it.alert.subject == host.to_string(),
         AlertKind::ReplicaFailed
@@ -133,20 +169,24 @@ fn may_fail(status: &CellStatus, alerts: &[ReportedAlert]) -> Option<usize> {
         _ => false,
     };
     let healthy = status.peers.iter().filter(|peer| peer.health == Health::Healthy).map(|peer| peer.host);
-    let working: BTreeSet<HostId> =
-        healthy.filter(|host| !alerts.iter().any(|it| is_about(*host, it))).collect();
-    let spare = |voters: BTreeSet<HostId>, copying: BTreeSet<HostId>| {
-        let live = voters.iter().filter(|host| working.contains(host) && !copying.contains(host));
-        live.count().saturating_sub(voters.len() / 2 + 1)
+    healthy.filter(|host| !status.alerts.iter().any(|it| is_about(*host, it))).collect()
+}
+
+/// The number of additional voter failures that the most vulnerable Raft group can tolerate without
+/// losing quorum. A voter whose state is uncertain is treated as failed.
+fn may_fail(status: &CellStatus) -> Option<usize> {
+    if status.cohorts.is_empty() {
+        return None;
+    }
+    if lacks_catalog(status) || !leaderless(status).is_empty() || are_voters_changing(status) {
+        return Some(0);
+    }
+    let working = working_peers(status);
+    let spare = |voters: &VoterSet| {
+        let live = voters.hosts.difference(&voters.catching_up).filter(|&host| working.contains(host));
+        live.count().saturating_sub(voters.hosts.len() / 2 + 1)
     };
-    let cohorts = status.cohorts.iter().map(|cohort| {
-        let voters = cohort.replicas.iter().filter(|it| it.votes).map(|it| it.host);
-        let copying = cohort.replicas.iter().filter(|it| it.copy.is_some()).map(|it| it.host);
-        let voters = if cohort.replicas.is_empty() { cohort.origin.clone() } else { voters.collect() };
-        spare(voters, copying.collect())
-    });
-    let members = status.catalog.members.iter().filter(|it| it.votes != Some(false)).map(|it| it.host);
-    cohorts.chain([spare(members.collect(), BTreeSet::new())]).min()
+    voter_sets(status).iter().map(spare).min()
 }
 
 /// Lists the problems, in a few words each. Empty if and only if there is no alert.
@@ -273,13 +313,13 @@ pub fn explain(kind: AlertKind) -> (&'static str, &'static str) {
              the app and run `skein app dead-letters APP --retry all`",
         ),
         AlertKind::CertificateExpiring => (
-            "a peer's certificate expires within 14 days or a fifth of its validity period, whichever \
-             is shorter",
+            "a peer's certificate or its CA has expired, or expires within 14 days or a fifth of its \
+             validity period, whichever is shorter",
             "replace the certificate files; the peer reloads them within 10 s",
         ),
         AlertKind::TokenExpiring => (
-            "a token that has not been replaced expires within 14 days or a fifth of its validity \
-             period, whichever is shorter",
+            "a token that has not been replaced has expired, or expires within 14 days or a fifth of \
+             its validity period, whichever is shorter",
             "run `skein user token NAME --replace`, or revoke the token",
         ),
         AlertKind::CellRolledBack => (
@@ -405,5 +445,21 @@ mod tests {
         assert_eq!((diagnosis.well, diagnosis.summary.as_str()), (false, "cohorts 1 and 2 unavailable."));
         assert_eq!(diagnosis.problems[1].reported.alert.subject, "cohort 2");
         assert_eq!(numbered(&status, &[0; 10]), "10 of 3 cohorts");
+    }
+
+    #[test]
+    fn voters_are_unstable_throughout_the_replacement_of_a_lost_replica() {
+        let judge = |it: &CellStatus| (diagnose(it).may_fail, voter_sets(it).iter().all(VoterSet::is_stable));
+        let with_learner = |host| {
+            let mut status = status(&[&[1, 2, 3, host]]);
+            status.cohorts[0].replicas[3].votes = false;
+            status
+        };
+        assert_eq!(judge(&with_learner(4)), (Some(1), true), "a move leaves the voters intact");
+        let [mut new_directory, mut joint, mut catalog] = [(); 3].map(|()| status(&[&[1, 2, 3]]));
+        new_directory.peers[2].store = Some(skein_model::StoreId(2));
+        joint.cohorts[0].voters_changing = true;
+        catalog.catalog.members[3..].iter_mut().for_each(|member| member.votes = Some(false));
+        assert_eq!([&new_directory, &with_learner(3), &joint, &catalog].map(judge), [(Some(0), false); 4]);
     }
 }

@@ -29,6 +29,8 @@ enum Needed {
     /// The group would lose its majority, because these hosts' lost directories still count as
     /// voters.
     Filling(RaftGroupId, BTreeSet<HostId>),
+    /// The group's configuration is joint or uncommitted, so it may still need its old voters.
+    Changing(RaftGroupId),
 }
 
 impl PeerState {
@@ -50,7 +52,7 @@ impl PeerState {
             };
             let why = match needed(&state, host, &led) {
                 None => return Ok(()),
-                Some(Needed::NoLeader(_)) if Instant::now() < until => {
+                Some(Needed::NoLeader(_) | Needed::Changing(_)) if Instant::now() < until => {
                     tokio::time::sleep(LOOK_AGAIN).await;
                     continue;
                 }
@@ -60,6 +62,9 @@ impl PeerState {
                      directories are permanently lost, run `skein recover`",
                     name(group)
                 ),
+                Some(Needed::Changing(group)) => {
+                    format!("{} is changing its voters, and may need this host: retry shortly", name(group))
+                }
                 Some(Needed::Filling(group, lost)) => format!(
                     "{} would have no majority, because {} was restarted with an empty directory and is \
                      still copying its data: wait until `skein status` shows no lag, or restart the \
@@ -102,7 +107,8 @@ fn needed(state: &CatalogState, host: HostId, led: &BTreeMap<RaftGroupId, LedSta
         });
         let decides = voters().count() < 2 * stay.len();
         let lost: BTreeSet<HostId> = lost.iter().map(|replica| replica.host).collect();
-        (!decides && !lost.is_empty()).then_some(Needed::Filling(group, lost))
+        let filling = (!decides && !lost.is_empty()).then_some(Needed::Filling(group, lost));
+        filling.or(status.changing.then_some(Needed::Changing(group)))
     })
 }
 
@@ -173,5 +179,16 @@ mod tests {
         state.cohorts.iter_mut().for_each(|facts| facts.opened = true);
         assert_eq!(needed(&state, HostId(2), &BTreeMap::new()), Some(Needed::NoLeader(group)));
         assert_eq!(needed(&state, HostId(9), &BTreeMap::new()), None, "the host is unknown");
+    }
+
+    #[test]
+    fn a_host_is_needed_during_a_joint_configuration() {
+        let mut state = state_of(&[&[1, 2, 3]]);
+        let group = state.cohorts[0].group;
+        state.cohorts[0].opened = true;
+        // Both the lost and the rebuilt replica of host 3 are voters.
+        let mut joint = leaders([led(group, &[(1, 101), (2, 102), (3, 103), (3, 103)])]);
+        joint.get_mut(&group).unwrap().changing = true;
+        assert_eq!(needed(&state, HostId(2), &joint), Some(Needed::Changing(group)));
     }
 }

@@ -9,7 +9,7 @@ use skein_api::status::{
     CatalogMember, CatalogStatus, CellStatus, CohortStatus, Health, PeerStatus, ReportedAlert, ReshardStatus,
 };
 use skein_catalog::state::resharding::ReshardPhase;
-use skein_model::{Cohort, HostId, RaftGroupId};
+use skein_model::{Cohort, HostId, RaftGroupId, StoreId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tokio::time::Instant;
@@ -215,10 +215,11 @@ impl Monitor {
         let own = self.peer.catalog.group().status();
         // Use the leader's report unless this peer's replica knows a later term.
         let reported = reported.filter(|(_, led)| info.term <= led.term);
-        let votes: BTreeMap<HostId, bool> = match reported {
-            Some((_, led)) => led.replicas.iter().map(|it| (it.host, it.votes)).collect(),
-            None => own.members.iter().map(|it| (it.replica.host, it.voter)).collect(),
+        let replicas: Vec<_> = match reported {
+            Some((_, led)) => led.replicas.iter().map(|it| (it.host, it.store, it.votes)).collect(),
+            None => own.members.iter().map(|it| (it.replica.host, it.replica.store, it.voter)).collect(),
         };
+        let votes = votes_by_host(&replicas, &self.peer.catalog_state().members);
         let member = |host: HostId| {
             let peer = peers.iter().find(|peer| peer.host == host);
             CatalogMember {
@@ -243,5 +244,32 @@ impl Monitor {
             members: info.members.iter().copied().map(member).collect(),
             voters_changing: reported.map_or(own.changing, |(_, led)| led.changing),
         }
+    }
+}
+
+/// Whether each host's current replica votes. A lost replica remains a voter until its successor on
+/// the same host has been promoted. `stores` lists the hosts' current directories.
+fn votes_by_host(
+    replicas: &[(HostId, StoreId, bool)],
+    stores: &BTreeMap<HostId, StoreId>,
+) -> BTreeMap<HostId, bool> {
+    let mut votes: BTreeMap<HostId, bool> = BTreeMap::new();
+    for (host, store, is_voter) in replicas {
+        *votes.entry(*host).or_insert(true) &= *is_voter && stores.get(host).is_none_or(|it| it == store);
+    }
+    votes
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_host_does_not_inherit_the_vote_of_its_lost_replica() {
+        let (host, old, new) = (HostId(1), StoreId(1), StoreId(2));
+        let stores = BTreeMap::from([(host, new)]);
+        assert!(!votes_by_host(&[(host, old, true)], &stores)[&host]);
+        assert!(!votes_by_host(&[(host, new, false), (host, new, true)], &stores)[&host]);
+        assert!(votes_by_host(&[(host, new, true)], &stores)[&host]);
     }
 }

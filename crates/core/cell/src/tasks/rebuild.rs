@@ -65,6 +65,12 @@ fn is_voter(status: &RaftGroupStatus) -> bool {
     status.members.iter().any(|member| member.replica_id == status.replica_id && member.voter)
 }
 
+/// Whether the replica's promotion is complete. A joint configuration still needs a majority of the
+/// old voters, so the group would not yet survive the loss of another peer.
+fn is_rebuilt(status: &RaftGroupStatus) -> bool {
+    is_voter(status) && !status.changing
+}
+
 /// The result of one step.
 enum RebuildStep {
     /// The replica was deleted, and a new one takes its place.
@@ -164,7 +170,7 @@ impl PeerState {
                 Some(RebuildWait::For(what)) => {
                     format!("the replica will be rebuilt from the other replicas; waiting for {what}")
                 }
-                None if self.is_rebuilt(*group) => {
+                None if self.is_unassigned_or(*group, is_rebuilt) => {
                     let took = case.since.elapsed();
                     tracing::info!(%group, ?took, "the replica has been rebuilt");
                     return false;
@@ -215,15 +221,12 @@ impl PeerState {
 
     /// Whether the local replica is a voter, or is not meant to be one.
     pub(crate) fn votes(&self, group: RaftGroupId) -> bool {
-        self.group_status(group).is_some_and(|status| is_voter(&status))
-            || !self.hosts(group).contains(&self.me().host)
+        self.is_unassigned_or(group, is_voter)
     }
 
-    /// Like [`Self::votes`], but the promotion must be complete. A joint configuration still needs
-    /// a majority of the old voters, so the group would not yet survive the loss of another peer.
-    fn is_rebuilt(&self, group: RaftGroupId) -> bool {
-        self.group_status(group).is_some_and(|status| is_voter(&status) && !status.changing)
-            || !self.hosts(group).contains(&self.me().host)
+    /// Whether this peer is not meant to replicate the group, or its replica passes `test`.
+    fn is_unassigned_or(&self, group: RaftGroupId, test: fn(&RaftGroupStatus) -> bool) -> bool {
+        self.group_status(group).as_ref().is_some_and(test) || !self.hosts(group).contains(&self.me().host)
     }
 
     /// The hosts that replicate a group, according to the catalog.
@@ -417,5 +420,40 @@ mod tests {
         failed.count = 2;
         assert_eq!(missed(None, Some(&failed), after(29)), None);
         assert!(missed(None, Some(&failed), after(31)).unwrap().contains("the disk is full"));
+    }
+
+    #[test]
+    fn a_replica_is_rebuilt_only_once_its_own_promotion_has_committed() {
+        let me = ReplicaAddr { host: HostId(1), store: skein_model::StoreId(1) };
+        let member = |&(id, voter): &(u64, bool)| skein_raft::MemberStatus {
+            replica: me,
+            replica_id: ReplicaId(id),
+            voter,
+            log_end: None,
+            silent: None,
+            snapshot: None,
+        };
+        // Replica 2 replaces replica 1 at the same address.
+        let status = |members: &[(u64, bool)], changing| RaftGroupStatus {
+            me,
+            replica_id: ReplicaId(2),
+            term: 1,
+            leader: None,
+            leading: false,
+            led: true,
+            log_end: 0,
+            committed_end: 0,
+            applied_end: 0,
+            log_bytes: 0,
+            members: members.iter().map(member).collect(),
+            committed_voters: vec![me],
+            changing,
+            failed_copies: None,
+            failure: None,
+        };
+        assert!(!is_rebuilt(&status(&[(1, true), (2, false)], false)), "learner");
+        assert!(!is_rebuilt(&status(&[(1, true), (2, true)], true)), "joint");
+        assert!(!is_rebuilt(&status(&[(2, true)], true)), "uncommitted");
+        assert!(is_rebuilt(&status(&[(2, true)], false)));
     }
 }

@@ -95,6 +95,9 @@ pub struct PeerStatus {
     pub health: Health,
     /// Whether the peer is currently connected. Always true for the reporting peer.
     pub connected: bool,
+    /// Whether the peer was asked for its part of this status, but did not respond in time.
+    #[serde(default)]
+    pub unresponsive: bool,
     /// The address for peer connections.
     pub peer_addr: Option<String>,
     /// The HTTP address.

@@ -71,11 +71,11 @@ pub async fn drain(args: DrainArgs) -> Result<Exit, CliError> {
             if !risk.down.is_empty() {
                 return Err(CliError::new(Exit::Failed, "stopping this peer would cause a loss of quorum")
                     .because(format!(
-                        "other voters are down, faulty or catching up after {}: {down}",
+                        "other voters are down, drained, faulty or catching up after {}: {down}",
                         args.within
                     ))
                     .next(
-                        "restart or replace the peers that are down and run this command again, or end the \
+                        "restart, rejoin or replace those peers and run this command again, or end the \
                          drain with `skein rejoin`",
                     ));
             }
@@ -254,7 +254,11 @@ struct QuorumRisk {
 
 impl QuorumRisk {
     fn of(status: &CellStatus) -> QuorumRisk {
-        let (up, groups) = (working_peers(status), voter_sets(status));
+        let (mut up, groups) = (working_peers(status), voter_sets(status));
+        // A lost connection shows a crash before gossip does. A drained peer may stop at any time.
+        for peer in status.peers.iter().filter(|peer| !peer.connected || peer.draining) {
+            up.remove(&peer.host);
+        }
         let mut risk = QuorumRisk { changing: groups.iter().any(|it| it.changing), ..QuorumRisk::default() };
         for voters in groups.iter().filter(|voters| voters.hosts.contains(&status.host)) {
             let others = voters.hosts.iter().copied().filter(|host| *host != status.host);
@@ -423,6 +427,17 @@ mod tests {
         let alert = Alert { kind: AlertKind::LogFailed, subject: String::new(), detail: String::new() };
         status.alerts.push(skein_api::status::ReportedAlert { alert, reported_by: HostId(3) });
         assert_eq!(QuorumRisk::of(&status).down, BTreeSet::from([HostId(3)]));
+    }
+
+    #[test]
+    fn a_drain_does_not_rely_on_a_voter_that_is_drained_or_has_just_failed() {
+        let three = ["0x1", "0x2", "0x3"];
+        for state in [(true, false, true), (true, true, false), (false, false, false)] {
+            let mut status = status(json!([cohort(0, "0x2", &three)]), "0x2", &three);
+            let peer = &mut status.peers[2];
+            (peer.connected, peer.unresponsive, peer.draining) = state;
+            assert_eq!(QuorumRisk::of(&status).down, BTreeSet::from([HostId(3)]), "{state:?}");
+        }
     }
 
     #[test]

@@ -26,8 +26,10 @@ pub async fn run(args: StatusArgs) -> Result<Exit, CliError> {
         output::verdict(diagnose(&status).well, render(&status).trim_end());
         crate::geo::summary(&mut admin).await.into_iter().for_each(output::out);
     }
-    if args.check && diagnose(&status).well && !voter_sets(&status).iter().all(VoterSet::is_stable) {
-        output::err("voters are changing or catching up; wait before you stop a peer");
+    let working = operating::working_peers(&status);
+    let is_intact = |voters: &VoterSet| voters.is_stable() && voters.hosts.is_subset(&working);
+    if args.check && diagnose(&status).well && !voter_sets(&status).iter().all(is_intact) {
+        output::err("voters are changing, catching up or not responding; wait before you stop a peer");
         return Ok(Exit::Failed);
     }
     Ok(if args.check && !diagnose(&status).well { Exit::Failed } else { Exit::Done })

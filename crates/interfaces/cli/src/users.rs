@@ -7,7 +7,7 @@ use crate::error::{CliError, Exit};
 use crate::units::{Span, date_and_time};
 use crate::{local_key, output};
 use http::Method;
-use skein_api::access::{NewTokenBody, UserBody};
+use skein_api::access::{NewTokenBody, TokenBody, UserBody};
 use skein_model::access::{AccessFault, AccessList, with_user};
 use std::io::Read as _;
 use std::path::Path;
@@ -55,16 +55,18 @@ pub async fn run(args: UserArgs) -> Result<Exit, CliError> {
             }
             Ok(print_token(added?, json))
         }
-        UserVerb::Token { name, replace, overlap, ends } => {
-            let replaces = match replace {
-                None => None,
-                Some(id) => Some((session.token_of(&name, id).await?, overlap)),
-            };
+        UserVerb::Token { name, replace, overlap, mut ends } => {
+            let mut replaces = None;
+            if let Some(id) = replace {
+                let old = session.token_of(&name, id).await?;
+                let ttl = old.ends.map(|ends| Span(Duration::from_micros(ends.saturating_sub(old.created))));
+                (replaces, ends) = (Some((old.id, overlap)), ends.or(ttl));
+            }
             session.token(name, None, replaces, ends).await.map(|token| print_token(token, json))
         }
         UserVerb::Revoke { name, id } => {
             let query = match id {
-                Some(id) => format!("id={}", path_segment(&session.token_of(&name, Some(id)).await?)),
+                Some(id) => format!("id={}", path_segment(&session.token_of(&name, Some(id)).await?.id)),
                 None => format!("user={}", path_segment(&name)),
             };
             let answer = session.call(Call::new(Method::DELETE, format!("{TOKENS}?{query}"))).await?;
@@ -131,17 +133,17 @@ impl Session {
         })
     }
 
-    /// Resolves a user's token ID. If `id` is omitted, the user must have exactly one token.
-    async fn token_of(&mut self, name: &str, id: Option<String>) -> Result<String, CliError> {
+    /// Finds one of a user's tokens. If `id` is omitted, the user must have exactly one token.
+    async fn token_of(&mut self, name: &str, id: Option<String>) -> Result<TokenBody, CliError> {
         let users = self.users().await?;
         let tokens = users.into_iter().find(|user| user.user == name).map_or(Vec::new(), |user| user.tokens);
         let mut found =
-            tokens.into_iter().map(|token| token.id).filter(|own| id.as_ref().is_none_or(|id| id == own));
+            tokens.into_iter().filter(|own| id.as_ref().is_none_or(|id| *id == own.id));
         match (found.next(), found.next()) {
             (Some(token), None) => Ok(token),
             (first, _) => {
                 let why = match (first, id) {
-                    (Some(_), _) => "the user has several tokens".to_owned(),
+                    (Some(_), _) => "the user has several tokens; choose one with --replace ID".to_owned(),
                     (None, Some(id)) => format!("the user has no token {id}"),
                     (None, None) => "the user has no token".to_owned(),
                 };
@@ -250,9 +252,11 @@ fn render(users: &[UserBody]) -> String {
             if tokens.is_empty() { "no token".to_owned() } else { output::count(tokens.len(), "token") };
         out.push_str(&format!("{user}: {state}\n"));
         for token in tokens {
-            let ends = token
-                .ends
-                .map_or("never expires".to_owned(), |ends| format!("expires {}", date_and_time(ends)));
+            let ends = match token.ends {
+                None => "never expires".to_owned(),
+                Some(ends) if ends <= after(Span(Duration::ZERO)) => format!("expired {}", date_and_time(ends)),
+                Some(ends) => format!("expires {}", date_and_time(ends)),
+            };
             out.push_str(&format!("  {}  created {}, {ends}\n", token.id, date_and_time(token.created)));
         }
     }

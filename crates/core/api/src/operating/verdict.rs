@@ -48,10 +48,13 @@ pub fn diagnose(status: &CellStatus) -> Diagnosis {
         Some(0) if are_voters_changing(status) => {
             " Voters are changing; cannot tolerate the loss of a peer yet.".to_owned()
         }
+        Some(0) if faults.is_empty() && status.peers.iter().any(|peer| peer.unresponsive) => {
+            " A peer is slow to respond; cannot tolerate the loss of another peer.".to_owned()
+        }
         Some(0) if faults.is_empty() && has_three_replicas(status) => {
             " A replica is catching up; cannot tolerate the loss of a peer yet.".to_owned()
         }
-        Some(0) if faults.is_empty() => {
+        Some(0) if faults.is_empty() || status.peers.len() == 1 => {
             " No fault tolerance: at least three replicas are required.".to_owned()
         }
         Some(0) => " Cannot tolerate the loss of another peer.".to_owned(),
@@ -156,7 +159,7 @@ pub fn voter_sets(status: &CellStatus) -> Vec<VoterSet> {
     cohorts.chain([catalog]).collect()
 }
 
-/// The peers that can be relied on for a quorum: they are up, and report no storage fault.
+/// The peers that can be relied on for a quorum: they respond, and report no storage fault.
 pub fn working_peers(status: &CellStatus) -> BTreeSet<HostId> {
     let is_about = |host: HostId, it: &ReportedAlert| match it.alert.kind {
         AlertKind::PeerDown | AlertKind::HostMissing => it.alert.subject == host.to_string(),
@@ -168,7 +171,7 @@ pub fn working_peers(status: &CellStatus) -> BTreeSet<HostId> {
         | AlertKind::DriveFailed => it.reported_by == host,
         _ => false,
     };
-    let healthy = status.peers.iter().filter(|peer| peer.health == Health::Healthy).map(|peer| peer.host);
+    let healthy = status.peers.iter().filter(|peer| peer.health == Health::Healthy && !peer.unresponsive).map(|peer| peer.host);
     healthy.filter(|host| !status.alerts.iter().any(|it| is_about(*host, it))).collect()
 }
 
@@ -329,7 +332,8 @@ pub fn explain(kind: AlertKind) -> (&'static str, &'static str) {
              apply a group document without it (with two cells, run `skein group remove`)",
         ),
         AlertKind::GroupStuck => (
-            "an initial copy, a change of writer or a full sync has made no progress for a minute",
+            "an initial copy, a change of writer or a full sync has made no progress for a minute, \
+             or a restored cell has not rejoined its group",
             "run `skein group status` in each cell to see what the operation is waiting for; if it is \
              waiting for a lost cell, run `skein group failover`",
         ),

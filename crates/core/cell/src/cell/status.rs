@@ -110,6 +110,7 @@ impl Monitor {
             for peer in &mut peers {
                 let led = cohorts.iter().filter(|cohort| cohort.leader == Some(peer.host));
                 let leads = led.map(|cohort| cohort.group).collect::<BTreeSet<_>>().len();
+                peer.unresponsive = reports.unresponsive.contains(&peer.host);
                 peer.leads = u32::try_from(leads).unwrap_or(u32::MAX);
             }
             CellStatus {
@@ -177,6 +178,7 @@ impl Monitor {
                     () => view.health(host),
                 },
                 connected: is_me || connected.contains(&host),
+                unresponsive: false,
                 peer_addr: if is_me { own_addr } else { facts.map(|it| it.addr.to_string()) },
                 http_addr: if is_me {
                     Some(options.share_http_addr.clone())

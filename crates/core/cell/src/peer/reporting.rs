@@ -121,8 +121,9 @@ impl PeerState {
         let collected = futures_util::future::join_all(asked);
         let (collected, ()) =
             futures_util::future::join(collected, self.catalog.look_for_leader(deadline)).await;
-        let mut all = Reports::default();
+        let mut all = Reports { unresponsive: &hosts & &connected, ..Reports::default() };
         for (host, report) in collected.into_iter().flatten().chain([(self.me().host, self.own_report())]) {
+            all.unresponsive.remove(&host);
             for led in report.led {
                 if all.led.get(&led.group).is_none_or(|(_, known)| known.term < led.term) {
                     self.router.leaders().learn(led.group, host);

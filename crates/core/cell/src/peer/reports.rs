@@ -3,7 +3,7 @@
 use crate::rules::wire::LedStatus;
 use skein_api::alerts::AlertKind;
 use skein_model::{HostId, RaftGroupId};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use tokio::time::Instant;
 
@@ -17,4 +17,6 @@ pub(crate) struct Reports {
     pub(crate) led: BTreeMap<RaftGroupId, (HostId, LedStatus)>,
     /// All alerts, each with a reporting peer and the alert message.
     pub(crate) alerts: BTreeMap<(AlertKind, String), (HostId, String)>,
+    /// The peers that were asked, but did not respond in time.
+    pub(crate) unresponsive: BTreeSet<HostId>,
 }

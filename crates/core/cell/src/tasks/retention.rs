@@ -27,8 +27,6 @@ use tokio::time::Instant;
 
 /// The timeout for one attempt. A failed attempt is retried at the next interval.
 const RAISE_WITHIN: Duration = Duration::from_secs(10);
-/// An alert is raised if a restored cell runs for this long without rejoining its groups.
-const REJOIN_WITHIN: Duration = Duration::from_secs(60);
 /// The interval between warnings about the same problem.
 const WARNING_PERIOD: Duration = Duration::from_secs(60);
 
@@ -88,11 +86,12 @@ impl Job for ApplyRetention {
         let (clock, now) = (peer.clocks.settled(), self.began.get_or_insert_with(Instant::now).elapsed());
         let (pinned, keeps_for_groups) = (peer.pinned_history(), peer.keeps_history_for_groups());
         // A group that was never rejoined also holds back the tombstones of all other groups.
-        match state.geo.former.keys().next().filter(|_| !state.geo.groups.is_empty() || REJOIN_WITHIN < now) {
+        match state.geo.former.keys().next() {
             Some(name) => {
                 let why = format!(
-                    "this cell has not rejoined group {name} since it was restored; apply the group's \
-                     document, or run `skein group remove {name}`"
+                    "the tables in group {name} are read-only; apply the group's document with this cell's \
+                     new ID {}, or run `skein group remove {name}`",
+                    peer.options.cell
                 );
                 peer.alerts.raise(AlertKind::GroupStuck, "restore", why);
             }

@@ -85,7 +85,7 @@ impl From<AccessError> for AccessRefusal {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum LoginError {
     /// The ID or the secret is wrong, or the token was revoked. The error does not reveal which.
-    #[error("the cell does not recognise this token; it may have been revoked")]
+    #[error("the cell does not recognise this token; it may have been revoked or have expired")]
     Unknown,
     /// The token has expired.
     #[error("this token has expired; request a new token")]

@@ -145,7 +145,7 @@ pub enum UserVerb {
         /// With --replace: how long the old token stays valid
         #[arg(long, value_name = "DURATION", requires = "replace", default_value = "0s")]
         overlap: Span,
-        /// How long the token is valid [default: no expiry]
+        /// How long the token is valid [default: as long as the replaced token, or no expiry]
         #[arg(long = "ttl", alias = "ends", value_name = "DURATION")]
         ends: Option<Span>,
     },

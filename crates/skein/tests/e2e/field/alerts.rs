@@ -405,3 +405,16 @@ impl Prometheus {
         all.iter().any(|alert| alert["labels"]["alertname"] == rule)
     }
 }
+
+#[test]
+fn a_peer_that_has_just_frozen_fails_the_check() {
+    let ground = Ground::new();
+    let [first, _second, third] = ground.cell_of_three(&[]);
+    third.command(&["drain", "--wait"]);
+    within(|| (checked(&first.server).0 == 0).then_some(()));
+    signal(&third, rustix::process::Signal::STOP);
+    let (code, text) = checked(&first.server);
+    signal(&third, rustix::process::Signal::CONT);
+    assert!(code == 1 && !text.contains("Can tolerate"), "{text}");
+    within(|| (checked(&first.server).0 == 0).then_some(()));
+}

@@ -255,8 +255,8 @@ struct QuorumRisk {
 impl QuorumRisk {
     fn of(status: &CellStatus) -> QuorumRisk {
         let (mut up, groups) = (working_peers(status), voter_sets(status));
-        // A lost connection shows a crash before gossip does. A drained peer may stop at any time.
-        for peer in status.peers.iter().filter(|peer| !peer.connected || peer.draining) {
+        // A drained peer may be stopped at any time.
+        for peer in status.peers.iter().filter(|it| it.draining) {
             up.remove(&peer.host);
         }
         let mut risk = QuorumRisk { changing: groups.iter().any(|it| it.changing), ..QuorumRisk::default() };

@@ -137,8 +137,7 @@ impl Session {
     async fn token_of(&mut self, name: &str, id: Option<String>) -> Result<TokenBody, CliError> {
         let users = self.users().await?;
         let tokens = users.into_iter().find(|user| user.user == name).map_or(Vec::new(), |user| user.tokens);
-        let mut found =
-            tokens.into_iter().filter(|own| id.as_ref().is_none_or(|id| *id == own.id));
+        let mut found = tokens.into_iter().filter(|own| id.as_ref().is_none_or(|id| *id == own.id));
         match (found.next(), found.next()) {
             (Some(token), None) => Ok(token),
             (first, _) => {
@@ -254,7 +253,9 @@ fn render(users: &[UserBody]) -> String {
         for token in tokens {
             let ends = match token.ends {
                 None => "never expires".to_owned(),
-                Some(ends) if ends <= after(Span(Duration::ZERO)) => format!("expired {}", date_and_time(ends)),
+                Some(ends) if ends <= after(Span(Duration::ZERO)) => {
+                    format!("expired {}", date_and_time(ends))
+                }
                 Some(ends) => format!("expires {}", date_and_time(ends)),
             };
             out.push_str(&format!("  {}  created {}, {ends}\n", token.id, date_and_time(token.created)));

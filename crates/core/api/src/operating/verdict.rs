@@ -4,7 +4,7 @@
 use crate::alerts::{Alert, AlertKind};
 use crate::format::count;
 use crate::peer_names::PeerLabels;
-use crate::status::{CellStatus, Health, ReplicaStatus, ReportedAlert};
+use crate::status::{CellStatus, Health, PeerStatus, ReplicaStatus, ReportedAlert};
 use serde::Serialize;
 use skein_model::HostId;
 use std::collections::{BTreeMap, BTreeSet};
@@ -48,8 +48,8 @@ pub fn diagnose(status: &CellStatus) -> Diagnosis {
         Some(0) if are_voters_changing(status) => {
             " Voters are changing; cannot tolerate the loss of a peer yet.".to_owned()
         }
-        Some(0) if faults.is_empty() && status.peers.iter().any(|peer| peer.unresponsive) => {
-            " A peer is slow to respond; cannot tolerate the loss of another peer.".to_owned()
+        Some(0) if faults.is_empty() && status.peers.iter().any(|peer| is_silent(status, peer)) => {
+            " A peer is not responding; cannot tolerate the loss of another peer.".to_owned()
         }
         Some(0) if faults.is_empty() && has_three_replicas(status) => {
             " A replica is catching up; cannot tolerate the loss of a peer yet.".to_owned()
@@ -159,6 +159,13 @@ pub fn voter_sets(status: &CellStatus) -> Vec<VoterSet> {
     cohorts.chain([catalog]).collect()
 }
 
+/// Whether a peer shows signs of a failure, which gossip takes a few seconds to confirm. Only the
+/// hosts of a cohort are always connected to each other.
+fn is_silent(status: &CellStatus, peer: &PeerStatus) -> bool {
+    let mut cohorts = status.cohorts.iter().filter(|it| it.origin.contains(&status.host));
+    peer.unresponsive || !peer.connected && cohorts.any(|it| it.origin.contains(&peer.host))
+}
+
 /// The peers that can be relied on for a quorum: they respond, and report no storage fault.
 pub fn working_peers(status: &CellStatus) -> BTreeSet<HostId> {
     let is_about = |host: HostId, it: &ReportedAlert| match it.alert.kind {
@@ -171,7 +178,11 @@ pub fn working_peers(status: &CellStatus) -> BTreeSet<HostId> {
         | AlertKind::DriveFailed => it.reported_by == host,
         _ => false,
     };
-    let healthy = status.peers.iter().filter(|peer| peer.health == Health::Healthy && !peer.unresponsive).map(|peer| peer.host);
+    let healthy = status
+        .peers
+        .iter()
+        .filter(|peer| peer.health == Health::Healthy && !is_silent(status, peer))
+        .map(|peer| peer.host);
     healthy.filter(|host| !status.alerts.iter().any(|it| is_about(*host, it))).collect()
 }
 

@@ -10,7 +10,7 @@ use skein_catalog::{CatalogError, Command, Freshness};
 use skein_cell::{Cell, ScanRequest, ScanWindow, TxOutcome, codec, step_deadline};
 use skein_cohort::RequestError;
 use skein_model::apps::APP_TABLES;
-use skein_model::system_tables::{BACKUPS, CATALOG_KEYS, OUTCOMES};
+use skein_model::system_tables::{BACKUPS, CATALOG_KEYS, OUTCOMES, REPLICATED_TOMBSTONES};
 use skein_model::{Expect, Marker, Pick, RowOp, TableId, TxClock, Window, WriteOp};
 use skein_storage::rows::ScanRow;
 use std::collections::BTreeSet;
@@ -144,6 +144,17 @@ impl CellSource {
         let tables: BTreeSet<TableId> =
             state.schema.tables().map(|(_, table)| table.id).chain(stored).collect();
         let is_backed_up = |id: TableId| !id.is_reserved() && state.schema.is_backed_up(id);
+        let mut discarded_until = TxClock::ZERO;
+        if !state.geo.groups.is_empty() {
+            for table in
+                state.geo.groups.values().flat_map(|group| group.tables()).filter(|id| is_backed_up(*id))
+            {
+                discarded_until =
+                    self.oldest_readable(table, discarded_until.max(TxClock(1)), step_deadline()).await?;
+            }
+            let replicated = self.oldest_readable(REPLICATED_TOMBSTONES, TxClock(1), step_deadline()).await?;
+            discarded_until = discarded_until.min(replicated);
+        }
         Ok(Cut {
             cell: self.name()?,
             time,
@@ -160,6 +171,7 @@ impl CellSource {
             cohorts: state.atlas.cohorts.len(),
             restored: state.backups.restored.as_ref().map(|restored| (restored.from.clone(), restored.start)),
             groups: state.geo.tables(),
+            discarded_until: discarded_until.max(state.geo.discarded_until()),
             settings: Settings {
                 users: state
                     .access

@@ -331,9 +331,15 @@ impl Job<'_> {
             let file = runs.repository.manifest_file(parent.id);
             patiently(self.patience, || runs.repository.size(&file)).await?;
         }
+        // An incremental copy has every deletion. A whole copy also lacks the tombstones that were
+        // discarded while it was being made.
+        let discarded_until = match tables.iter().any(|it| it.whole && cut.is_replicated(it.id)) {
+            true => self.cut().await?.discarded_until.max(cut.discarded_until).min(until),
+            false => TxClock::ZERO,
+        };
         Ok(Manifest {
             id,
-            cut: cut.clone(),
+            cut: Cut { discarded_until, ..cut.clone() },
             tables,
             runs: runs.state.sizes,
             attempts: runs.state.attempts,

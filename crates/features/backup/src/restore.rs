@@ -376,8 +376,11 @@ async fn found(
         cell.change_catalog(Command::Backups(change), step_deadline()).await?;
     }
     cell.admin().put_schema(snapshot.schema()?.text(), None, step_deadline()).await?;
+    let discarded_until = snapshot.chain.iter().map(|it| it.cut.discarded_until).max().unwrap_or_default();
+    let restored = snapshot.tables();
+    let former = |id: &TableId| (*id, if restored.contains(id) { discarded_until } else { TxClock::ZERO });
     for (name, tables) in &cut.groups {
-        let change = GeoChange::Restored(tables.clone());
+        let change = GeoChange::Restored(tables.iter().map(former).collect());
         cell.change_catalog(Command::Geo { group: name.clone(), change }, step_deadline()).await?;
     }
     let mut keys = snapshot.read(CATALOG_KEYS, KeyRange::ALL);

@@ -83,6 +83,9 @@ pub struct Cut {
     /// The cell's replication groups by name, with their tables.
     #[serde(default)]
     pub groups: BTreeMap<String, BTreeSet<TableId>>,
+    /// The cell may have discarded the tombstones of those tables up to this timestamp.
+    #[serde(default)]
+    pub discarded_until: TxClock,
     /// The cell's users and backup settings.
     #[serde(default)]
     pub settings: Settings,

@@ -81,6 +81,9 @@ pub struct GeoRange {
     pub(super) known_divergent_writes: BTreeSet<(String, TxClock)>,
     /// Whether an operator has allowed the running full sync to delete many rows.
     pub may_delete: bool,
+    /// If the rows were restored, the timestamp up to which the backup may have lacked tombstones,
+    /// because all cells had received them. Otherwise zero.
+    pub discarded_until: TxClock,
 }
 
 /// A writer change requested by an operator.

@@ -18,6 +18,10 @@ use std::sync::Arc;
 
 const GROUPS_MAX: usize = 64;
 
+/// The tables of a group that the original of a restored cell belonged to, each with its
+/// [`GeoRange::discarded_until`].
+pub type FormerGroup = BTreeMap<TableId, TxClock>;
+
 /// A cell's replication groups.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GeoState {
@@ -29,7 +33,7 @@ pub struct GeoState {
     /// For a restored cell, the groups that the original cell belonged to, and their tables. A
     /// write to these tables would be based on stale rows, yet would overwrite the newer rows in
     /// other cells.
-    pub former: BTreeMap<String, BTreeSet<TableId>>,
+    pub former: BTreeMap<String, FormerGroup>,
     /// The next unused group or range ID.
     next_id: u64,
 }
@@ -95,7 +99,7 @@ pub enum GeoChange {
     },
     /// Records the tables that were replicated in this group by the cell from which the backup was
     /// taken.
-    Restored(BTreeSet<TableId>),
+    Restored(FormerGroup),
     /// This cell is missing one of its own writes, which another cell still has.
     RolledBack {
         /// The timestamp of the missing write.
@@ -155,7 +159,11 @@ impl GeoState {
     /// The tables of each current and [former](GeoState::former) group.
     pub fn tables(&self) -> BTreeMap<String, BTreeSet<TableId>> {
         let present = self.groups.iter().map(|(name, group)| (name.clone(), group.tables()));
-        self.former.clone().into_iter().chain(present).collect()
+        self.former
+            .iter()
+            .map(|(name, it)| (name.clone(), it.keys().copied().collect()))
+            .chain(present)
+            .collect()
     }
 
     /// The timestamp up to which no cell in any group needs this cell's tombstones. It is zero in a
@@ -165,8 +173,14 @@ impl GeoState {
         self.groups.values().map(|group| group.replicated_until).fold(limit, TxClock::min)
     }
 
+    /// The latest [`GeoRange::discarded_until`] in any current or former group.
+    pub fn discarded_until(&self) -> TxClock {
+        let present = self.groups.values().flat_map(|it| &it.ranges).map(|it| it.discarded_until);
+        self.former.values().flat_map(|it| it.values().copied()).chain(present).max().unwrap_or_default()
+    }
+
     fn former_group_of(&self, table: TableId) -> Option<&String> {
-        self.former.iter().find(|(_, tables)| tables.contains(&table)).map(|(name, _)| name)
+        self.former.iter().find(|(_, it)| it.contains_key(&table)).map(|(name, _)| name)
     }
 
     /// Finds a range that overlaps `keys` and has not completed its initial copy.
@@ -271,8 +285,8 @@ impl GeoState {
     ) -> Result<(), String> {
         if let GeoChange::Put { document, cell, .. } = change {
             return self.put(name, document, *cell, home, schema);
-        } else if let GeoChange::Restored(tables) = change {
-            self.former.insert(name.to_owned(), tables.clone());
+        } else if let GeoChange::Restored(group) = change {
+            self.former.insert(name.to_owned(), group.clone());
             return Ok(());
         } else if *change == GeoChange::Remove && self.former.remove(name).is_some() {
             self.version += 1;
@@ -462,8 +476,10 @@ impl GeoState {
         let writes = |writer: Option<&str>| writer.is_none_or(|it| it == me);
         let is_outdated = self.former_group_of(share.table).is_some()
             || overlapping.iter().any(|it| !it.filled && writes(it.writer()));
+        let restored = self.former.values().filter_map(|it| it.get(&share.table).copied()).max();
         Ok(GeoRange {
             id: self.draw_id(),
+            discarded_until: whole.map(|it| it.discarded_until).or(restored).unwrap_or_default(),
             piece_of: whole.map(|it| it.piece_of.unwrap_or(it.id)),
             indexed_after: whole.and_then(|it| it.indexed_after),
             filled: (writes(share.writer.as_deref()) && !is_outdated) || whole.is_some_and(|it| it.filled),

@@ -17,7 +17,7 @@ use crate::rules::wire::{RowRequest, RowResponse};
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, try_join_all};
 use skein_cohort::{CutError, RequestError, ScanOptions, find_cut};
-use skein_model::{Order, Slice, TableId, TxClock, row_hash};
+use skein_model::{Order, Pick, Slice, TableId, TxClock, row_hash};
 use skein_storage::rows::{ChunkBudget, ScanPosition, ScanRow, ScanSpec};
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -47,6 +47,25 @@ impl Cell {
             request.window.until = recent.filter(|recent| oldest <= *recent);
         }
         self.scan(request, deadline).await
+    }
+
+    /// The oldest timestamp, from `time` on, at which all cohorts can read a table.
+    pub fn oldest_readable(
+        &self,
+        table: TableId,
+        mut time: TxClock,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<TxClock, RequestError>> {
+        Box::pin(async move {
+            loop {
+                let mut request = ScanRequest::keys(table, Bytes::new(), Some(Bytes::from_static(&[0])));
+                (request.window.pick, request.window.until) = (Pick::Copied, Some(time));
+                match async { self.scan(request, deadline).await?.collect().await }.await {
+                    Err(RequestError::Gone { oldest }) if time < oldest => time = oldest,
+                    rows => return rows.map(|_| time),
+                }
+            }
+        })
     }
 
     /// Starts a scan, using a single timestamp for all cohorts that overlap the slice.

@@ -81,6 +81,39 @@ pub(crate) fn has_first_copy(own: SiteId, marks: &Watermarks) -> bool {
     marks.0.iter().any(|(site, time)| *site != own && *time != TxClock::ZERO)
 }
 
+/// The rows of one cell that a second cell may have deleted without a trace, if it lacks them.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct StaleRows {
+    until: TxClock,
+    /// A site whose writes the second cell cannot have had.
+    except: Option<SiteId>,
+}
+
+impl StaleRows {
+    /// The first cell is `site`, and has the `watermark` for the second. The second has `discarded`
+    /// only tombstones that all members had received, so no rows are stale unless the first has
+    /// gone back in time, or has copied the rows of a cell that did.
+    pub(crate) fn new(
+        site: SiteId,
+        watermark: TxClock,
+        restored_at: Option<TxClock>,
+        discarded: TxClock,
+    ) -> StaleRows {
+        let is_new = watermark == TxClock::ZERO;
+        let reached = if is_new { restored_at.unwrap_or_default() } else { watermark };
+        StaleRows {
+            until: if reached < discarded { discarded } else { TxClock::ZERO },
+            except: is_new.then_some(site),
+        }
+    }
+
+    pub(crate) fn contain(self, head: Option<RowHead>) -> bool {
+        head.is_some_and(|it| {
+            !it.is_deletion && it.origin.time <= self.until && Some(it.origin.site) != self.except
+        })
+    }
+}
+
 /// The timestamps after which the local and remote cells still have every tombstone in a range.
 /// Deleting a later version would leave a tombstone, so a later version that is missing must have
 /// been lost.

@@ -161,6 +161,10 @@ pub(crate) struct SourceState {
     pub(crate) indexed_after: Vec<TxClock>,
     /// Whether the cell has lost writes and is recovering them.
     pub(crate) is_rolled_back: bool,
+    /// The timestamp of the backup from which the cell was restored, if any.
+    pub(crate) restored_at: Option<TxClock>,
+    /// For each range, the timestamp up to which that backup may have lacked tombstones.
+    pub(crate) discarded_until: Vec<TxClock>,
     /// Whether the cell may hold divergent writes.
     pub(crate) is_cleaning: bool,
     /// The digest of the cell's lineage.

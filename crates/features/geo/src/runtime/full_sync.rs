@@ -5,7 +5,9 @@ use super::progress::{ProgressKey, ProgressRow};
 use super::source::CHUNK_BYTES;
 use super::{GeoError, copied_scan};
 use crate::rules::coverage::Coverage;
-use crate::rules::full_sync::{DivergentWriteRecord, RangeSync, RowHead, SyncAction, TombstonesAfter};
+use crate::rules::full_sync::{
+    DivergentWriteRecord, RangeSync, RowHead, StaleRows, SyncAction, TombstonesAfter,
+};
 use crate::rules::intervals::{BYTES_MAX, ROWS_MAX};
 use crate::rules::messages::{Copied, LinkResponse, Question, SourceState};
 use bytes::Bytes;
@@ -16,7 +18,7 @@ use skein_catalog::geo::watermarks::Watermarks;
 use skein_cell::codec::to_value;
 use skein_cell::step_deadline;
 use skein_model::planted::{self, Bug};
-use skein_model::system_tables::DIVERGENT_WRITES;
+use skein_model::system_tables::{DIVERGENT_WRITES, REPLICATED_TOMBSTONES};
 use skein_model::{Expect, KeyRange, Origin, RowOp, Ttl, TxClock, WriteOp};
 use skein_storage::rows::ScanRow;
 use std::collections::VecDeque;
@@ -42,6 +44,8 @@ struct FullSync<'a> {
     position: usize,
     /// The writes that this cell has already applied to the range.
     have: Coverage,
+    own_stale: StaleRows,
+    source_stale: StaleRows,
     /// The operations buffered for the next transaction, and their total size.
     ops: Vec<RowOp>,
     bytes: usize,
@@ -148,6 +152,8 @@ impl GeoLink<'_> {
             group,
             range,
             position,
+            own_stale: self.own_stale(group, position, &have.marks, state),
+            source_stale: self.source_stale(group, position, &full_sync, state).await?,
             have,
             ops: Vec::new(),
             bytes: 0,
@@ -180,6 +186,45 @@ impl GeoLink<'_> {
         self.finish(group, range, &full_sync, progress_row).await?;
         self.run.end_full_sync(self.source, position);
         Ok(Some(!full_sync.is_anti_entropy))
+    }
+
+    /// The local rows that the source may have deleted before it was restored.
+    fn own_stale(
+        &self,
+        group: &GeoGroup,
+        position: usize,
+        marks: &Watermarks,
+        state: &SourceState,
+    ) -> StaleRows {
+        let (home, discarded) =
+            (self.run.home, state.discarded_until.get(position).copied().unwrap_or_default());
+        StaleRows::new(home.site, group.reached(marks, self.source), home.former.map(|(_, at)| at), discarded)
+    }
+
+    /// The source's rows that this cell may have deleted before it was restored, or before it began
+    /// a recovery in which it cannot trust its watermarks.
+    async fn source_stale(
+        &self,
+        group: &GeoGroup,
+        position: usize,
+        full_sync: &RangeSync,
+        state: &SourceState,
+    ) -> Result<StaleRows, GeoError> {
+        let (range, home) = (&group.ranges[position], self.run.home);
+        // Prefer the watermarks at the sync's timestamp, but a recovery does not always save them.
+        let marks =
+            Some(&full_sync.coverage.marks).filter(|it| it.has_any()).unwrap_or(&state.marks[position]);
+        let (site, discarded) = if group.rollback.as_ref().is_some_and(|it| it.is_partial) {
+            if marks.of(home.site) == TxClock::ZERO && state.restored_at.is_none() {
+                // The source is a new member that has not finished its initial copy.
+                return Ok(StaleRows::default());
+            }
+            let horizon = |table| self.cell.oldest_readable(table, TxClock(1), step_deadline());
+            (home.site, horizon(REPLICATED_TOMBSTONES).await?.min(horizon(range.share.table).await?))
+        } else {
+            (home.former.map_or(home.site, |(site, _)| site), range.discarded_until)
+        };
+        Ok(StaleRows::new(state.site, marks.of(site), state.restored_at, discarded))
     }
 
     /// Records the other cell's view of each site's history, and that cell's newest write in the
@@ -344,17 +389,7 @@ impl FullSync<'_> {
         if !full_sync.recovers
             && theirs.iter().any(|row| self.group.is_divergent(&divergent_writes, row.origin))
         {
-            // The source's snapshot contains divergent writes. Invalidate this sync, because it
-            // reads at a fixed timestamp and so could never finish.
-            let mut progress_row: ProgressRow<RangeSync> =
-                cell.progress_row(self.group, ProgressKey::Merge(self.range.id), None).await?;
-            progress_row.value =
-                progress_row.value.map(|full_sync| RangeSync { site: Default::default(), ..full_sync });
-            cell.commit(vec![progress_row.op()]).await?;
-            return Err(GeoError::link(
-                self.link.source,
-                format!("the remote cell still has divergent writes in {share}"),
-            ));
+            return self.reject(format!("the remote cell still has divergent writes in {share}")).await;
         }
         let keys = KeyRange {
             start: full_sync.next.clone().unwrap_or_default(),
@@ -391,6 +426,12 @@ impl FullSync<'_> {
                 (_, own, _) if is_divergent && full_sync.cleans.is_some() => {
                     self.take(full_sync, key, their, own).await?
                 }
+                (SyncAction::Take, None, _) if self.source_stale.contain(their_head) => {
+                    return self.reject(self.describe_stale(self.link.source, &self.group.me)).await;
+                }
+                (SyncAction::Keep, ..) if their.is_none() && self.own_stale.contain(own_head) => {
+                    return self.reject(self.describe_stale(&self.group.me, self.link.source)).await;
+                }
                 (SyncAction::Take, ..) => self.take(full_sync, key, their, None).await?,
                 // Leave a divergent value in place. The sync that removes divergent writes will
                 // save a copy of it.
@@ -411,6 +452,26 @@ impl FullSync<'_> {
         self.flush(true).await?;
         full_sync.next = next;
         Ok(())
+    }
+
+    fn describe_stale(&self, older: &str, newer: &str) -> String {
+        let (group, table) = (&self.group.name, &self.range.share.name);
+        format!(
+            "{older} has old rows of {table} that {newer} may have deleted; to keep them, run `skein group \
+             remove {group}` in {newer}; to discard all of {older}'s rows, run that command and `skein table \
+             empty {table}` in {older}; then apply the document again"
+        )
+    }
+
+    /// Fails because the rows cannot be merged. Also invalidates the sync, which reads at a
+    /// fixed timestamp and so could never finish.
+    async fn reject(&self, why: String) -> Result<(), GeoError> {
+        let cell = self.link.cell;
+        let mut row: ProgressRow<RangeSync> =
+            cell.progress_row(self.group, ProgressKey::Merge(self.range.id), None).await?;
+        row.value = row.value.map(|full_sync| RangeSync { site: Default::default(), ..full_sync });
+        cell.commit(vec![row.op()]).await?;
+        Err(GeoError::link(self.link.source, why))
     }
 
     /// Writes the other cell's version of a row. If `divergent_write` is given, that local version

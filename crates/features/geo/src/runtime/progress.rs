@@ -5,7 +5,7 @@
 //! checkpoint is unchanged since it was read. Watermarks and rows therefore always agree, and it is
 //! safe for two peers to run the same link.
 
-use super::{Geo, GeoError, copied_scan};
+use super::{Geo, GeoError};
 use crate::rules::coverage::{Coverage, Gaps, SeenHistory, SiteGaps};
 use crate::rules::full_sync::RangeSync;
 use bytes::Bytes;
@@ -19,7 +19,7 @@ use skein_cell::{codec, step_deadline};
 use skein_cohort::RequestError;
 use skein_model::anchor::place;
 use skein_model::system_tables::GEO_PROGRESS;
-use skein_model::{CellId, Expect, KeyRange, Origin, RowOp, SiteId, TxClock, WriteOp};
+use skein_model::{CellId, Expect, Origin, RowOp, SiteId, TxClock, WriteOp};
 use std::collections::BTreeMap;
 
 /// Identifies one of a group's rows in [`GEO_PROGRESS`].
@@ -242,15 +242,8 @@ impl Geo {
             // their source had already purged.
             let progress = self.progress(group, None).await?;
             let synced = progress.0.values().map(|site| site.of(range.id).synced).max().unwrap_or_default();
-            let mut time = range.indexed_after.unwrap_or_default();
-            loop {
-                let keys = KeyRange { start: Bytes::new(), end: Some(Bytes::from_static(&[0])) };
-                let scan = copied_scan(range.share.table, keys, Some(time), true);
-                match async { self.scan(scan, step_deadline()).await?.collect().await }.await {
-                    Err(RequestError::Gone { oldest }) if time < oldest => time = oldest,
-                    rows => return rows.map(|_| time.max(synced)),
-                }
-            }
+            let indexed_after = range.indexed_after.unwrap_or_default();
+            Ok(self.oldest_readable(range.share.table, indexed_after, step_deadline()).await?.max(synced))
         })
     }
 

@@ -97,6 +97,8 @@ impl Geo {
                     .map(|it| it.indexed_after.unwrap_or(TxClock::MAX))
                     .collect(),
                 is_rolled_back,
+                discarded_until: group.ranges.iter().map(|it| it.discarded_until).collect(),
+                restored_at: self.home().former.map(|(_, at)| at),
                 is_cleaning: group.ranges.iter().any(|range| range.cleaning.is_some()),
                 lineage: digest(&group.lineage()),
             };

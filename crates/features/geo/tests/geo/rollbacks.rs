@@ -3,6 +3,7 @@
 use crate::world::{
     CARTS, ORDERS, World, discard_tombstones, eventually, expire_history, json, put, rows, soon, write,
 };
+use skein_admin::Tables;
 use skein_api::alerts::AlertKind;
 use skein_catalog::Command;
 use skein_catalog::geo::state::GeoChange;
@@ -211,4 +212,80 @@ async fn a_group_that_a_restored_cell_has_not_rejoined_raises_an_alert() {
     ams.remove_group("other", soon()).await.unwrap();
     eventually("the alert clears", async || !is_stuck()).await;
     world.close().await;
+}
+
+/// Rolls nyc back to before a deletion whose tombstone ams has since discarded, and disconnects it.
+async fn with_stale_cell(cells: usize) -> World {
+    let mut world = World::open(&vec![1; cells]).await;
+    world.join("1s").await;
+    for key in ["deleted", "kept"] {
+        put(&world.cells[AMS], CARTS, key, Some("1")).await.unwrap();
+    }
+    world.become_equal().await;
+    world.restart_from_snapshot(NYC).await;
+    let deleted = put(&world.cells[AMS], CARTS, "deleted", None).await.unwrap();
+    for cell in &world.cells {
+        let store = cell.monitor().replicas()[0].1.rows();
+        eventually("the row is deleted", async || rows(cell, CARTS).await.len() == 1).await;
+        let deleted = deleted.max(cell.now());
+        eventually("the tombstone is released", async || deleted < store.tombstone_horizon(CARTS)).await;
+    }
+    (0..cells).for_each(|other| world.cut(other, NYC, true));
+    world.restart_from_snapshot(NYC).await;
+    world
+}
+
+async fn is_stopped(cell: &Geo) -> bool {
+    let status = cell.group_status("shop", soon()).await.unwrap();
+    status.links[0].waits.as_ref().is_some_and(|why| why.contains("nyc has old rows"))
+}
+
+async fn ams_waits_until_nyc_is_emptied(world: World) {
+    let (ams, nyc) = (&world.cells[AMS], &world.cells[NYC]);
+    world.apply("1s").await;
+    (0..world.cells.len()).for_each(|other| world.cut(other, NYC, false));
+    eventually("ams rejects the rows of nyc", async || {
+        assert_eq!(rows(ams, CARTS).await.len(), 1);
+        is_stopped(ams).await
+    })
+    .await;
+    nyc.remove_group("shop", soon()).await.unwrap();
+    Tables(nyc.admin()).empty_table(CARTS, false, soon()).await.unwrap();
+    world.join("1s").await;
+    both_have(&world, &["after", "kept"]).await;
+    world.close().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "takes ten seconds or more; .ci/run includes it"]
+async fn a_restored_cell_takes_no_deleted_row_from_a_cell_that_went_further_back() {
+    let mut world = with_stale_cell(2).await;
+    world.replace_with_backup(AMS).await;
+    world.apply("1s").await;
+    eventually("nyc stops, too", async || is_stopped(&world.cells[NYC]).await).await;
+    ams_waits_until_nyc_is_emptied(world).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "takes ten seconds or more; .ci/run includes it"]
+async fn a_recovering_cell_takes_no_deleted_row_from_a_cell_that_went_further_back() {
+    let world = with_stale_cell(2).await;
+    let ams = &world.cells[AMS];
+    let change = GeoChange::RolledBack { lost: ams.now(), is_partial: true };
+    ams.change_catalog(Command::Geo { group: "shop".into(), change }, soon()).await.unwrap();
+    ams_waits_until_nyc_is_emptied(world).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "takes ten seconds or more; .ci/run includes it"]
+async fn restored_cells_that_have_filled_each_other_still_take_no_deleted_row() {
+    let mut world = with_stale_cell(3).await;
+    for cell in [AMS, OSL] {
+        world.replace_with_backup(cell).await;
+    }
+    isolate(&world, NYC);
+    world.apply("1s").await;
+    let ams = &world.cells[AMS];
+    eventually("ams is filled", async || ams.group("shop").unwrap().ranges.iter().all(|it| it.filled)).await;
+    ams_waits_until_nyc_is_emptied(world).await;
 }

@@ -136,6 +136,12 @@ impl World {
 
     /// Applies the document in all cells, and waits for the initial copies.
     pub async fn join(&self, keep: &str) {
+        self.apply(keep).await;
+        self.await_first_copies().await;
+    }
+
+    /// Applies the document in all cells.
+    pub async fn apply(&self, keep: &str) {
         let member = |(name, cell): (&str, &Geo)| {
             (name.into(), GeoMember { cell: cell.cell(), at: vec![name.into()] })
         };
@@ -155,6 +161,9 @@ impl World {
         for cell in &self.cells {
             cell.put_group("shop", document.clone(), None, soon()).await.unwrap();
         }
+    }
+
+    async fn await_first_copies(&self) {
         for cell in &self.cells {
             eventually("the first copy is complete", async || {
                 let status = cell.group_status("shop", soon()).await.unwrap();

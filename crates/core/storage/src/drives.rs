@@ -123,6 +123,10 @@ pub trait Drives: Send + Sync + 'static {
     /// call ten times a second.
     fn set_memory(&self, cache_bytes: u64, write_buffer_bytes: u64);
 
+    /// Ends the automatic flushes and compactions of all open stores, including those on additional
+    /// drives, so that their directories can be reopened. Blocks until that work has stopped.
+    fn quiesce(&self) {}
+
     /// Checks that the open stores would still be found after a restart. The error reports what is
     /// missing.
     fn check_place(&self) -> Result<(), String>;

@@ -72,8 +72,13 @@ impl Cell {
         }
         peer.drive_set.mark_all().await;
         peer.update_recovery_copies().await;
-        let drives = peer.drive_set.working();
-        if let Err(error) = blocking(move || drives.iter().for_each(|it| it.log.close())).await {
+        let (drives, stores) = (peer.drive_set.working(), peer.drive_set.primary.stores.clone());
+        let close = move || {
+            drives.iter().for_each(|it| it.log.close());
+            // The final checkpoints start compactions, and other tasks may keep the stores open.
+            stores.quiesce();
+        };
+        if let Err(error) = blocking(close).await {
             tracing::error!(%error, "close the log");
         }
     }

@@ -479,6 +479,10 @@ impl Drives for RealDrives {
         self.pool.set_memory(cache_bytes, write_buffer_bytes);
     }
 
+    fn quiesce(&self) {
+        self.pool.quiesce();
+    }
+
     fn check_place(&self) -> Result<(), String> {
         // Ignore errors from the check, because they do not prove that the directory was moved.
         let is_lost = |dir: &HeldDir| matches!(dir.is_in_place(), Ok(false));

@@ -111,7 +111,7 @@ struct LsmShared {
     /// The number of [`LsmEngine`] handles. The pool's threads serve this store while the count is
     /// non-zero.
     handles: AtomicUsize,
-    /// Set when the last handle is dropped, to stop background work on this store.
+    /// Set at shutdown or when the last handle is dropped, to stop background work on this store.
     closed: AtomicBool,
     /// The LSM tree for each keyspace, indexed by [`Keyspace::slot`].
     trees: [Tree; 4],

@@ -268,6 +268,14 @@ impl EnginePool {
         sum
     }
 
+    /// Ends background work on the engines that are open now, even though they still have handles.
+    /// Blocks until no thread of the pool is working on them.
+    pub(crate) fn quiesce(&self) {
+        let core = self.core();
+        let engines: Vec<_> = lock(&core.wanted).engines.values().cloned().collect();
+        engines.iter().for_each(|shared| core.close(lock(&core.wanted), shared));
+    }
+
     pub(super) fn core(&self) -> &Arc<Core> {
         &self.threads.core
     }
@@ -349,10 +357,14 @@ impl Core {
     /// Unregisters a handle. If it was the last handle, waits for background work on the engine to
     /// finish.
     pub(super) fn retire(&self, shared: &LsmShared) {
-        let mut wanted = lock(&self.wanted);
-        if shared.handles.fetch_sub(1, Ordering::AcqRel) != 1 {
-            return;
+        let wanted = lock(&self.wanted);
+        if shared.handles.fetch_sub(1, Ordering::AcqRel) == 1 {
+            self.close(wanted, shared);
         }
+    }
+
+    /// Cancels the engine's pending background work, and waits for any that is running.
+    fn close(&self, mut wanted: std::sync::MutexGuard<'_, Wanted>, shared: &LsmShared) {
         shared.closed.store(true, Ordering::Release);
         wanted.engines.remove(&shared.number);
         wanted.failed.remove(&shared.number);

@@ -412,3 +412,26 @@ fn a_memoised_lookup_never_hides_a_later_deletion() {
     engine.checkpoint().unwrap();
     assert!(engine.peek(key).unwrap().is_none());
 }
+
+#[test]
+fn a_quiesced_engine_is_not_compacted_although_it_is_still_open() {
+    let pool = EnginePool::new(EngineOptions { compaction_threads: 1, ..quiet() }).unwrap();
+    let dirs = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let quiesced = pool.open(dirs[0].path()).unwrap();
+    pool.quiesce();
+    let later = pool.open(dirs[1].path()).unwrap();
+    const ROUNDS: usize = 6;
+    for engine in [&quiesced, &later] {
+        for round in 1..=ROUNDS as u64 {
+            engine.write(batch(round), round).unwrap();
+            engine.checkpoint().unwrap();
+        }
+    }
+    let runs = |engine: &LsmEngine| engine.stats().l0_runs[Keyspace::Head.slot()];
+    let deadline = Instant::now() + Duration::from_secs(60);
+    while runs(&later) == ROUNDS {
+        assert!(Instant::now() < deadline, "the pool does not compact");
+        std::thread::sleep(Duration::from_millis(10));
+    }
+    assert_eq!(runs(&quiesced), ROUNDS);
+}

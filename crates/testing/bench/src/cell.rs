@@ -2,7 +2,7 @@
 //! which routes each request to the row's leader and retries on failure.
 //!
 //! Both this target and [`crate::http`] are needed because the client uses more CPU time per
-//! request (see `docs/BENCHMARKS.md`), and the load generator shares a machine with the server.
+//! request, and the load generator shares a machine with the server.
 //! They share no code: the client decodes every response for the application, whereas the HTTP
 //! target only checks the status and counts bytes. With a single peer there is no leader to find,
 //! so the client only adds overhead. With several peers, the savings from correct routing outweigh

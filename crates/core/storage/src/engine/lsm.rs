@@ -64,7 +64,7 @@ const DEAD_POINTERS_QUICK_MAX: u64 = 4 << 10;
 
 /// A buffer that consists mostly of large values is flushed at this size, in bytes. Buffering more
 /// would save no work, because compactions do not copy these values.
-const LARGE_BYTES_BUFFERED: u64 = 12 << 20;
+const LARGE_BYTES_BUFFERED: u64 = 8 << 20;
 
 /// Key of the position in [`Keyspace::Meta`]; starts with [`super::ENGINE_KEY`].
 const POSITION_KEY: &[u8] = b"\0position";
@@ -146,6 +146,8 @@ struct LsmShared {
     /// Bytes written since the buffers were last frozen. Changes only under the `writer` lock, or
     /// when frozen buffers could not be flushed.
     active: AtomicU64,
+    /// The bytes of large values in the active buffers. Changes only under the `writer` lock.
+    active_large: AtomicU64,
     /// Bytes in active and in frozen buffers.
     unflushed: AtomicU64,
     /// The highest number of sorted runs in level 0 of any tree.
@@ -175,8 +177,6 @@ struct LsmShared {
 struct LsmWriter {
     /// The last position written; initially 0.
     position: u64,
-    /// The bytes of large values in the active buffers.
-    large_bytes: u64,
 }
 
 /// Deletes a directory.
@@ -311,13 +311,14 @@ impl LsmShared {
             sequence,
             visible: AtomicU64::new(next),
             views: Mutex::default(),
-            writer: Mutex::new(LsmWriter { position, large_bytes: 0 }),
+            writer: Mutex::new(LsmWriter { position }),
             checkpoint: Mutex::default(),
             compacting: RwLock::default(),
             seen: sweep::SeenTables::default(),
             rewritten: Default::default(),
             durable: AtomicU64::new(position),
             active: AtomicU64::new(0),
+            active_large: AtomicU64::new(0),
             unflushed: AtomicU64::new(0),
             l0_runs: AtomicU64::new(0),
             rule,
@@ -557,13 +558,13 @@ impl Engine for LsmEngine {
             Bytes::copy_from_slice(&position.to_le_bytes()),
         );
         let seqno = shared.sequence.next();
-        let mut bytes = 0;
+        let (mut bytes, mut large_bytes) = (0, 0);
         for keyspace in Keyspace::ALL {
             let mut entries = batch.take(keyspace);
             for value in entries.iter_mut().filter_map(|(_, value)| value.as_mut()) {
                 *value = stored_value::encode(std::mem::take(value));
                 if blobs::FILE_BYTES_MIN <= value.len() {
-                    writer.large_bytes += value.len() as u64;
+                    large_bytes += value.len() as u64;
                 }
             }
             if keyspace == Keyspace::Past {
@@ -583,9 +584,13 @@ impl Engine for LsmEngine {
         shared.unflushed.fetch_add(bytes, Ordering::AcqRel);
         let active = shared.active.fetch_add(bytes, Ordering::AcqRel) + bytes;
         shared.core.written(bytes);
-        if LARGE_BYTES_BUFFERED.max(active / 2) <= writer.large_bytes {
-            writer.large_bytes = 0;
-            shared.core.request_checkpoint(shared.number);
+        if large_bytes != 0 {
+            let active_large = shared.active_large.fetch_add(large_bytes, Ordering::Relaxed) + large_bytes;
+            // Only the write that crosses the threshold requests a checkpoint.
+            let is_due = |large, all: u64| LARGE_BYTES_BUFFERED.max(all / 2) <= large;
+            if is_due(active_large, active) && !is_due(active_large - large_bytes, active - bytes) {
+                shared.core.request_checkpoint(shared.number);
+            }
         }
         drop(writer);
         Ok(())

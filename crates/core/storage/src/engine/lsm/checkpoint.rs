@@ -45,8 +45,8 @@ impl LsmShared {
     fn flush_all(&self) -> Result<u64, EngineError> {
         let _one_at_a_time = lock(&self.checkpoint);
         let (position, sealed_bytes) = {
-            let mut writer = lock(&self.writer);
-            writer.large_bytes = 0;
+            let writer = lock(&self.writer);
+            self.active_large.store(0, Ordering::Relaxed);
             // Prevents a view from being created while only some keyspaces are frozen.
             let _views = lock(&self.views);
             self.images.iter().for_each(|image| image.freeze());

@@ -395,6 +395,27 @@ fn a_task_that_waits_for_room_keeps_no_thread() {
 }
 
 #[test]
+fn large_values_are_flushed_early_and_faster_than_they_arrive() {
+    let dir = tempfile::tempdir().unwrap();
+    let engine = LsmEngine::open(dir.path(), EngineOptions::default()).unwrap();
+    let flushes_hang = lock(&engine.shared.checkpoint);
+    let count = LARGE_BYTES_BUFFERED >> 20;
+    for position in 1..=count {
+        let mut batch = WriteBatch::default();
+        batch.push(Keyspace::Head, format!("key {position:08}").into(), vec![7; 1 << 20].into());
+        engine.write(batch, position).unwrap();
+        assert!(1 << 20 < engine.shared.sync_bytes());
+    }
+    assert_eq!(engine.shared.sync_bytes(), writeback::SYNC_BYTES_MAX);
+    drop(flushes_hang);
+    assert!((0..600).any(|_| {
+        engine.shared.core.wait_for_progress(Duration::from_millis(100));
+        engine.durable_position() == count
+    }));
+    assert_eq!(engine.shared.sync_bytes(), writeback::SYNC_BYTES);
+}
+
+#[test]
 fn a_memoised_lookup_never_hides_a_later_deletion() {
     let dir = tempfile::tempdir().unwrap();
     let engine = open(dir.path());

@@ -8,16 +8,22 @@ use super::LsmShared;
 use crate::engine::Keyspace;
 use lsm_tree::AbstractTree;
 use std::fs::File;
+use std::sync::atomic::Ordering;
 
 /// The number of bytes that a background task writes between two syncs.
 pub(super) const SYNC_BYTES: usize = 512 << 10;
+pub(super) const SYNC_BYTES_MAX: usize = 8 << 20;
 
 impl LsmShared {
     /// The current interval between syncs, in bytes. It is longer if writes are about to stall, so
     /// that a disk with slow syncs can reach its bandwidth.
+    ///
+    /// It also grows with the large values that are waiting for the next flush. The log writes at
+    /// least one whole value per sync, so a flush with shorter intervals would fall behind.
     pub(super) fn sync_bytes(&self) -> usize {
         let is_urgent = self.core.write_buffer_full() / 8 * 7 <= self.core.unflushed() || self.is_behind();
-        if is_urgent { 16 * SYNC_BYTES } else { SYNC_BYTES }
+        let backlog = self.active_large.load(Ordering::Relaxed) as usize;
+        if is_urgent { SYNC_BYTES_MAX } else { backlog.saturating_mul(2).clamp(SYNC_BYTES, SYNC_BYTES_MAX) }
     }
 }
 

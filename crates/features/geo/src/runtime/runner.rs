@@ -408,7 +408,10 @@ impl GeoRun {
             group.pinned,
             links.iter().filter(|it| !it.beyond_retention),
         );
-        let tombstones = self.low_watermark(&group, &progress, group.replicated_until, links.iter());
+        let mut tombstones = self.low_watermark(&group, &progress, group.replicated_until, links.iter());
+        if self.may_have_skipped_writes(&group, &progress) {
+            tombstones = tombstones.min(group.replicated_until);
+        }
         let every = PIN_EVERY.min(group.document.kept_for() / 16);
         let may_advance = group.rollback.is_none() && pinned.is_none_or(|at| every <= at.elapsed());
         let (history, tombstones) = match may_advance {
@@ -433,6 +436,22 @@ impl GeoRun {
     fn confirmed(&self) -> TxClock {
         let reached = |it: &LinkFacts| it.state.as_ref()?.marks.iter().map(|it| it.of(self.home.site)).min();
         locked(&self.links).values().map(reached).min().flatten().unwrap_or_default()
+    }
+
+    /// Whether another cell may lack a write that this cell holds, although its watermarks have
+    /// passed that write. This lasts until that cell closes the gap or completes a full sync.
+    fn may_have_skipped_writes(&self, group: &GeoGroup, progress: &GeoProgress) -> bool {
+        let (site, mut seen) = (self.home.site, BTreeMap::new());
+        seen.extend(progress.0.iter().map(|(site, it)| (*site, it.seen())));
+        locked(&self.links).values().filter_map(|it| it.state.as_ref()).any(|state| {
+            group.ranges.iter().take(state.marks.len()).enumerate().any(|(position, range)| {
+                let (own, theirs) = (progress.coverage(range.id), state.coverage(position));
+                // This cell may have recovered its own writes in any gap that it has since closed.
+                let mut shared = theirs.gaps_of(site).clone();
+                shared.fill(TxClock::MAX, own.gaps_of(site));
+                shared != *theirs.gaps_of(site) || theirs.has_skipped(&own, &seen)
+            })
+        })
     }
 
     /// See [`GeoGroup::low_watermark`].

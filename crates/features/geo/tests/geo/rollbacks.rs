@@ -1,7 +1,8 @@
 //! Tests rollbacks and restores after the relevant history has expired.
 
 use crate::world::{
-    CARTS, ORDERS, World, discard_tombstones, eventually, expire_history, json, put, rows, soon, write,
+    CARTS, ORDERS, World, discard_tombstones, eventually, expire_history, json, large_value, put, rows, soon,
+    write,
 };
 use skein_admin::Tables;
 use skein_api::alerts::AlertKind;
@@ -55,7 +56,7 @@ fn isolate(world: &World, cell: usize) {
 async fn with_undetected_rollback() -> World {
     let mut world = with_snapshot().await;
     isolate(&world, OSL);
-    put(&world.cells[AMS], ORDERS, "lost", Some("1")).await.unwrap();
+    put(&world.cells[AMS], ORDERS, "lost", Some(&large_value())).await.unwrap();
     put(&world.cells[AMS], ORDERS, "old", None).await.unwrap();
     gets(&world.cells[NYC], &["lost"]).await;
     world.cut(AMS, NYC, true);
@@ -63,7 +64,6 @@ async fn with_undetected_rollback() -> World {
     world.cut(AMS, OSL, false);
     put(&world.cells[AMS], ORDERS, "after", Some("1")).await.unwrap();
     gets(&world.cells[OSL], &["after", "old"]).await;
-    forget_history(&world).await;
     world
 }
 
@@ -71,6 +71,7 @@ async fn with_undetected_rollback() -> World {
 #[ignore = "takes ten seconds or more; .ci/run includes it"]
 async fn a_failover_keeps_the_writes_that_the_old_writer_had_lost() {
     let world = with_undetected_rollback().await;
+    forget_history(&world).await;
     isolate(&world, AMS);
     world.cells[OSL].take_over("shop", ["ams".into()].into(), None, soon()).await.unwrap();
     assert!(rows(&world.cells[OSL], ORDERS).await.iter().map(|row| &row.0).eq(EXPECTED));
@@ -78,6 +79,43 @@ async fn a_failover_keeps_the_writes_that_the_old_writer_had_lost() {
     world.cut(AMS, NYC, false);
     world.cut(AMS, OSL, false);
     gets(&world.cells[AMS], &EXPECTED).await;
+    world.close().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "takes ten seconds or more; .ci/run includes it"]
+async fn a_recovery_takes_no_deleted_row_from_a_cell_that_skipped_the_deletion() {
+    let world = with_undetected_rollback().await;
+    let (ams, nyc) = (&world.cells[AMS], &world.cells[NYC]);
+    let deleted = nyc.now();
+    put(ams, CARTS, "later", Some("1")).await.unwrap();
+    eventually("osl has a later write", async || !rows(&world.cells[OSL], CARTS).await.is_empty()).await;
+    // The watermarks of osl advance, but the full sync that would deliver the deletion does not.
+    world.drop_large_responses_to(Some(OSL));
+    [AMS, OSL].into_iter().for_each(|other| world.cut(NYC, other, false));
+    gets(ams, &EXPECTED).await;
+    let released = |cell: &Geo| cell.monitor().replicas()[0].1.rows().tombstone_horizon(ORDERS);
+    for cell in [ams, nyc] {
+        expire_history(cell, ORDERS, deleted).await;
+    }
+    assert!(released(ams) < deleted);
+    gets(&world.cells[OSL], &["after", "old"]).await;
+
+    isolate(&world, AMS);
+    let change = GeoChange::RolledBack { lost: nyc.now(), is_partial: true };
+    nyc.change_catalog(Command::Geo { group: "shop".into(), change }, soon()).await.unwrap();
+    eventually("nyc waits only for ams", async || {
+        nyc.group("shop").unwrap().awaited_for_recovery().eq(["ams"])
+    })
+    .await;
+    assert_eq!(Vec::from_iter(rows(nyc, ORDERS).await.into_iter().map(|row| row.0)), EXPECTED);
+
+    world.drop_large_responses_to(None);
+    [NYC, OSL].into_iter().for_each(|other| world.cut(AMS, other, false));
+    for cell in &world.cells {
+        gets(cell, &EXPECTED).await;
+        eventually("the tombstone is released", async || deleted < released(cell)).await;
+    }
     world.close().await;
 }
 

@@ -23,11 +23,13 @@ use tokio::time::{Instant, sleep};
 pub const ORDERS: TableId = TableId(1);
 pub const CARTS: TableId = TableId(2);
 const NAMES: [&str; 3] = ["ams", "nyc", "osl"];
+const LARGE_BYTES: usize = 4096;
 
 #[derive(Default)]
 struct Network {
     cells: BTreeMap<CellId, Geo>,
     cuts: BTreeSet<(CellId, CellId)>,
+    drops_large_responses_to: Option<CellId>,
 }
 
 struct TestLinks(CellId, Arc<Mutex<Network>>);
@@ -48,6 +50,10 @@ impl Links for TestLinks {
         };
         Box::pin(async move {
             let response = reach()?.answer_link(group, request).await;
+            if LARGE_BYTES < response.len() && self.1.lock().unwrap().drops_large_responses_to == Some(self.0)
+            {
+                return Err("the response was lost".to_owned());
+            }
             Ok(reach().map(|_| response)?)
         })
     }
@@ -188,6 +194,11 @@ impl World {
         self.network.lock().unwrap().cuts.remove(&(self.cells[asks].cell(), self.cells[answers].cell()));
     }
 
+    /// Selects a cell that receives no response that contains a [`large_value`].
+    pub fn drop_large_responses_to(&self, cell: Option<usize>) {
+        self.network.lock().unwrap().drops_large_responses_to = cell.map(|at| self.cells[at].cell());
+    }
+
     pub async fn become_equal(&self) {
         for (table, cell) in
             [ORDERS, CARTS].into_iter().flat_map(|table| self.cells.iter().map(move |it| (table, it)))
@@ -209,6 +220,11 @@ impl World {
 
 pub fn soon() -> Instant {
     Instant::now() + Duration::from_secs(60)
+}
+
+/// JSON that remains large when it is compressed.
+pub fn large_value() -> String {
+    format!("{:?}", Vec::from_iter((0..LARGE_BYTES / 4).map(|n| RandomState::new().hash_one(n))))
 }
 
 pub fn json(text: &str) -> Value {

@@ -102,7 +102,8 @@ impl Schema {
     pub fn with_settings(&self, table: &str, settings: &TableSettings) -> Result<Schema, SchemaError> {
         let Some(place) = find(&self.text, table) else { return Ok(self.clone()) };
         let end = place.fields.last().map_or(place.clause.end, |(_, range)| range.end);
-        let mut edits = Vec::new();
+        let (mut edits, mut added) = (Vec::new(), String::new());
+        let mut removed = Vec::new();
         for (field, value) in settings {
             let is_known = FIELDS.contains(&&**field) || index_of(field).is_some();
             check_words(if is_known { "" } else { "?" }, SchemaFault::Field)?;
@@ -111,14 +112,20 @@ impl Schema {
             let old = place.fields.iter().find(|(name, _)| name == field).map(|(_, range)| range.clone());
             match (old, value) {
                 (Some(old), Some(value)) => edits.push((old, value)),
-                (Some(old), None) => {
-                    let before = self.text[..old.start].trim_end().len();
-                    edits.push((before..old.end, String::new()));
-                }
-                (None, Some(value)) => edits.push((end..end, format!(" {value}"))),
+                (Some(old), None) => removed.push(old),
+                (None, Some(value)) => added += &format!(" {value}"),
                 (None, None) => {}
             }
         }
+        for old in removed {
+            // Keep the preceding line break if anything follows the field, because the previous
+            // line may end in a comment.
+            let ends_line = self.text[old.end..].starts_with('\n') && (old.end != end || added.is_empty());
+            let before = &self.text[..old.start];
+            let before = if ends_line { before.trim_end() } else { before.trim_end_matches(' ') };
+            edits.push((before.len()..old.end, String::new()));
+        }
+        edits.push((end..end, added));
         self.edited(edits)
     }
 
@@ -198,6 +205,17 @@ mod tests {
         assert_eq!(changed.settings()["b"], BTreeMap::new());
         let added = schema.with_table("c", TableId(3), &settings(&[("retain", Some("1d"))])).unwrap();
         assert!(added.text().ends_with("table c { id: 0x3; retain: 1d; };\n"), "{}", added.text());
+    }
+
+    #[test]
+    fn removing_a_field_moves_no_other_field_into_a_comment() {
+        let change = settings(&[("retain", None), ("expire", Some("1h"))]);
+        for rest in ["\n};", " };", " unique: email;\n};", "\nunique: email;\n};"] {
+            let schema = Schema::parse(&format!("table t {{ id: 1; // one\n  retain: 7d;{rest}")).unwrap();
+            let changed = schema.with_settings("t", &change).unwrap();
+            assert_eq!(changed.configs(), schema.configs(), "{}", changed.text());
+            assert!(changed.expire(TableId(1)).is_some(), "{}", changed.text());
+        }
     }
 
     #[test]

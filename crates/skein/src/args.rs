@@ -78,6 +78,9 @@ pub enum Command {
     /// Create, list, change, empty, drop and restore tables
     #[command(after_help = table::TABLE_HELP)]
     Table(TableArgs),
+    /// Define tables and indexes in a file, and apply it
+    #[command(after_help = skein_cli::schema::HELP)]
+    Schema(skein_cli::schema::SchemaArgs),
     /// The commands provided by feature crates.
     #[command(flatten)]
     Feature(crate::features::FeatureCommand),
@@ -226,12 +229,13 @@ mod tests {
 
     #[test]
     fn every_command_that_prints_data_has_a_json_flag() {
-        // These commands print only progress or a confirmation. The exceptions are `completions`,
-        // which prints a script, and `export`, which always prints JSON.
+        // These commands print only progress or a confirmation. The exceptions are `completions`
+        // and `schema show`, which print a file, and `export`, which always prints JSON.
         const WITHOUT_DATA: &str = "app dev, app pause, app remove, app replay, app resume, \
             atlas apply, atlas cancel, atlas watch, cert ca, cert peer, completions, console, \
             demo-sweeper, drain, drive attach, drive drain, drive recover, export, forget, group apply, \
-            group failover, group remove, group switchover, man, rejoin, serve, tickets";
+            group failover, group remove, group switchover, man, rejoin, schema apply, schema show, serve, \
+            tickets";
         fn collect(command: &clap::Command, path: &str, found: &mut Vec<String>) {
             if !command.has_subcommands() && command.get_arguments().all(|it| it.get_long() != Some("json")) {
                 found.push(path.trim().to_owned());

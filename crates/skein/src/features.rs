@@ -41,7 +41,7 @@ pub async fn prepare(server: &Extensions) {
 pub const COMMAND_HEADINGS: &[(&str, &str)] = &[
     ("Getting started", "demo init serve console"),
     ("Data", "get put delete scan history watch import export"),
-    ("Tables and apps", "table app"),
+    ("Tables and apps", "table schema app"),
     ("Monitoring", "status job gossip"),
     ("Cluster management", "atlas drain rejoin forget drive group"),
     ("Backup and recovery", "backup restore rewind recover doctor"),

@@ -34,8 +34,8 @@ use args::{Cli, Command};
 use clap::FromArgMatches as _;
 use skein_cli::error::{CliError, Exit};
 use skein_cli::{
-    atlas, audit, export, gossip, import, jobs, open_console, output, peers, recover, rows, status, table,
-    users,
+    atlas, audit, export, gossip, import, jobs, open_console, output, peers, recover, rows, schema, status,
+    table, users,
 };
 use std::pin::Pin;
 use std::process::ExitCode;
@@ -97,6 +97,7 @@ fn main() -> ExitCode {
         Command::Export(args) => run(Box::pin(export::run(args))),
         Command::Status(args) => run(Box::pin(status::run(args))),
         Command::Atlas(args) => run(Box::pin(atlas::run(args))),
+        Command::Schema(args) => run(Box::pin(schema::run(args))),
         Command::Table(args) => run(Box::pin(table::run(args))),
         Command::Feature(command) => features::run(command),
         Command::Job(args) => run(Box::pin(jobs::run(args))),

@@ -151,7 +151,17 @@ impl Schema {
     ///
     /// Time and memory are linear in the length of the text, for any input.
     pub fn parse(text: &str) -> Result<Schema, SchemaError> {
-        let parse::Parsed { tables: by_name, configs, indexes } = parse::parse(text)?;
+        Schema::parse_with(text, true)
+    }
+
+    /// Like [`Schema::parse`], for a file that describes the desired tables. A table without an
+    /// `id` receives a [reserved](TableId::is_reserved) ID as a placeholder.
+    pub fn parse_with_optional_ids(text: &str) -> Result<Schema, SchemaError> {
+        Schema::parse_with(text, false)
+    }
+
+    fn parse_with(text: &str, requires_ids: bool) -> Result<Schema, SchemaError> {
+        let parse::Parsed { tables: by_name, configs, indexes } = parse::parse(text, requires_ids)?;
         let by_id = by_name.values().map(|table| (table.id, *table)).collect();
         let is_special = |table: &&TableSchema| {
             table.audits_reads || table.expire.is_some() || table.memory.is_some() || table.read_only

@@ -26,6 +26,7 @@ pub mod peers;
 pub mod progress;
 pub mod recover;
 pub mod rows;
+pub mod schema;
 pub mod signals;
 pub mod status;
 pub mod table;

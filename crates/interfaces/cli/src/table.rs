@@ -133,7 +133,7 @@ async fn create(args: &TableArgs, table: &str, call: Call, if_not_exists: bool) 
     Ok(Exit::Done)
 }
 
-async fn describe(
+pub(crate) async fn describe(
     admin: &mut Connection,
     args: &AdminArgs,
     table: &str,
@@ -143,7 +143,7 @@ async fn describe(
 }
 
 /// Shows the progress of the table's index builds until they are complete.
-async fn wait_for_indexes(args: &AdminArgs, table: &str) -> Result<(), CliError> {
+pub(crate) async fn wait_for_indexes(args: &AdminArgs, table: &str) -> Result<(), CliError> {
     let what = &format!("table {table} was changed, but the state of its indexes is unknown");
     let (mut admin, spinner) = (connection(args, what)?, progress::spinner(""));
     loop {

@@ -30,10 +30,10 @@ struct IndexField {
     is_unique: bool,
 }
 
-pub(super) fn parse(text: &str) -> Result<Parsed, SchemaError> {
+pub(super) fn parse(text: &str, requires_ids: bool) -> Result<Parsed, SchemaError> {
     let cursor = Cursor::new(text)?;
     let (parsed, names, ids) = Default::default();
-    let mut parser = SchemaParser { cursor, parsed, names, ids };
+    let mut parser = SchemaParser { cursor, parsed, names, ids, requires_ids };
     parser.clauses();
     parser.cursor.finish()?;
     Ok(parser.parsed)
@@ -53,6 +53,7 @@ struct SchemaParser<'a> {
     names: HashSet<&'a str>,
     /// The table IDs in use, including those of hidden tables.
     ids: HashSet<TableId>,
+    requires_ids: bool,
 }
 
 impl SchemaParser<'_> {
@@ -135,8 +136,10 @@ impl SchemaParser<'_> {
                 self.cursor.skip_field();
             }
         }
-        if id == Field::Absent {
+        if id == Field::Absent && self.requires_ids {
             self.cursor.fault_here(SchemaFault::Id);
+        } else if id == Field::Absent {
+            id = Field::Given(TableId(u64::MAX - self.names.len() as u64));
         }
         if keep != Field::Faulty && (keep == Field::Given(true)) == (size == Field::Absent) {
             self.cursor.fault_here(SchemaFault::Memory);

@@ -235,3 +235,31 @@ fn the_usage_of_restore_lists_the_backup_first() {
     assert!(help.contains("skein restore [OPTIONS] <BACKUP> <DIR|--as <NAME>|--replace>"), "{help}");
     assert!(!help.contains("<TARGET>"), "{help}");
 }
+
+#[test]
+fn applying_a_schema_file_shows_a_plan_and_is_idempotent() {
+    let (cell, file) = (Fixture::start(), tempfile::NamedTempFile::new().unwrap());
+    let apply = |code, text: &str, flags: &str| {
+        std::fs::write(&file, text).unwrap();
+        cell.exits(code, &format!("schema apply {}{flags}", file.path().display()))
+    };
+    let (first, before) = ("table users { unique: email; retain: 7d; };", cell.exits(0, "schema show"));
+    let plan =
+        "create table users\n  + retain 7d\n  + unique email /email\nkeep table t, which is not in the file";
+    assert_eq!(apply(0, first, " --dry-run"), format!("{plan}\nnothing was changed"));
+    apply(3, &format!("{first} table t {{ id: 1; }};"), "");
+    apply(3, &format!("{first} table u {{ retain: soon; }};"), "");
+    assert_eq!(cell.exits(0, "schema show"), before);
+    assert_eq!(apply(0, first, " --wait"), format!("{plan}\napplied"));
+    assert!(apply(0, first, "").ends_with("up to date"));
+
+    cell.exits(0, r#"put users ann {"email":"a"}"#);
+    let (second, duplicate) =
+        ("table users { index: email; }; table t {};", r#"put users bob {"email":"a"}"#);
+    assert!(apply(2, second, "").contains("- retain 7d"));
+    cell.exits(1, duplicate);
+    apply(0, second, " --yes --wait");
+    cell.exits(0, duplicate);
+    assert_eq!(cell.json("scan users --index email --is a").len(), 2);
+    assert_eq!(apply(0, &cell.exits(0, "schema show"), ""), "the schema is up to date");
+}

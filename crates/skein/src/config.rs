@@ -12,6 +12,7 @@ use skein_cli::units::{Bytes, CopyRate, Memory, Span};
 use skein_model::HostId;
 use skein_model::access::{SecretHash, TokenId};
 use skein_server::Access;
+use skein_server::http::cors::AllowedOrigins;
 use skein_transport::{Secret, is_service_name};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, ToSocketAddrs as _};
 use std::num::NonZeroU8;
@@ -38,6 +39,8 @@ pub struct Config {
     pub open: bool,
     /// Whether a proxy in front of the server terminates TLS.
     pub behind_proxy: bool,
+    /// The origins of the web pages that may use the data port.
+    pub allow_origin: Vec<String>,
     /// The HTTP listen address for row requests: `host:port`, or `:port` for loopback only. If
     /// `open` is set, `:port` means all interfaces. If the address is reachable from other
     /// machines, every request must be authenticated unless `open` is set.
@@ -126,6 +129,7 @@ impl Default for Config {
         Config {
             open: false,
             behind_proxy: false,
+            allow_origin: Vec::new(),
             http_addr: ":7070".into(),
             admin_addr: ":9990".into(),
             peer_addr: None,
@@ -197,6 +201,8 @@ pub struct CheckedConfig {
     pub trusts_peers: bool,
     /// See [`Config::behind_proxy`].
     pub behind_proxy: bool,
+    /// See [`Config::allow_origin`].
+    pub allowed_origins: AllowedOrigins,
     /// The token of the first administrator, from the ticket.
     pub first_admin: Option<(TokenId, SecretHash)>,
     /// Listen address for the data port.
@@ -353,6 +359,9 @@ impl Config {
         }
         if settings.share_peer_addr.is_some() {
             self.share_peer_addr.clone_from(&settings.share_peer_addr);
+        }
+        if !settings.allow_origin.is_empty() {
+            self.allow_origin.clone_from(&settings.allow_origin);
         }
         if !settings.hail.is_empty() {
             self.hail.clone_from(&settings.hail);
@@ -549,7 +558,14 @@ impl Config {
                 and http_tls_key, too";
             return Err(ConfigError::Value(text.to_owned()));
         }
+        let allowed_origins = AllowedOrigins::parse(&self.allow_origin).map_err(|text| {
+            ConfigError::Value(format!(
+                "allow_origin ({text}) must be a scheme, a host and an optional port, without a path or a \
+                 wildcard; try https://shop.example"
+            ))
+        })?;
         Ok(CheckedConfig {
+            allowed_origins,
             access,
             trusts_peers: self.open || peer_tls.is_some() || secret.is_some() || peer_addr.is_none(),
             behind_proxy: self.behind_proxy,

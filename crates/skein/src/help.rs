@@ -22,7 +22,7 @@ const FLAG_HEADINGS: &[(&str, &str, &str, &str)] = &[
         "http-addr admin-addr peer-addr hail",
         "advertise-http-addr advertise-admin-addr advertise-peer-addr hail-file find find-ttl",
     ),
-    ("serve", "Security", "open", "behind-proxy secret-file group-credentials"),
+    ("serve", "Security", "open", "behind-proxy allow-origin secret-file group-credentials"),
     (
         "serve",
         "TLS",

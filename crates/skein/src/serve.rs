@@ -359,6 +359,7 @@ async fn serve(
         access: config.access,
         trusts_peers: config.trusts_peers,
         behind_proxy: config.behind_proxy,
+        allowed_origins: config.allowed_origins.clone(),
         https,
         local_key: Some(local_key.known),
         first_admin,

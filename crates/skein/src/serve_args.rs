@@ -109,6 +109,9 @@ pub struct Settings {
     #[arg(long, value_name = "BOOL", env = "SKEIN_BEHIND_PROXY", value_parser = clap::builder::FalseyValueParser::new(),
         num_args = 0..=1, require_equals = true, default_missing_value = "true", hide_possible_values = true)]
     pub behind_proxy: Option<bool>,
+    /// Let web pages from these origins, such as `https://shop.example`, use the data port (CORS)
+    #[arg(long, value_name = "ORIGIN", env = "SKEIN_ALLOW_ORIGIN", value_delimiter = ',')]
+    pub allow_origin: Vec<String>,
     /// Listen address of the data port; ":port" means loopback unless --open is set [default:
     /// :7070]
     #[arg(long, visible_alias = "port", value_name = "ADDR", env = "SKEIN_HTTP_ADDR")]

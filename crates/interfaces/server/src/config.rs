@@ -1,5 +1,6 @@
 //! HTTP server configuration and defaults.
 
+use crate::http::cors::AllowedOrigins;
 use skein_cell::MemoryBudget;
 use skein_model::access::{SecretHash, TokenId};
 use skein_transport::Https;
@@ -34,6 +35,8 @@ pub struct ServerConfig {
     /// Whether a proxy in front of this server terminates TLS, so that tokens may arrive in clear
     /// text.
     pub behind_proxy: bool,
+    /// The web pages of other origins that may use the data port.
+    pub allowed_origins: AllowedOrigins,
     /// The certificate presented to clients. Without it, clients cannot use TLS.
     pub https: Option<Https>,
     /// A token with all permissions, valid only for clients on this machine.
@@ -94,6 +97,7 @@ impl Default for ServerConfig {
             access: Access::ThisMachine,
             trusts_peers: true,
             behind_proxy: false,
+            allowed_origins: AllowedOrigins::default(),
             https: None,
             local_key: None,
             first_admin: None,

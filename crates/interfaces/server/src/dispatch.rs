@@ -16,13 +16,13 @@ use crate::http::reply::{empty, number_value};
 use crate::http::request_body::{RequestBody, UnreadBody, discard};
 use crate::http::route::{Label, Needs, Port, Verb};
 use crate::http::rows::RowName;
-use crate::http::{caching, encoding, origin, strict};
+use crate::http::{caching, cors, encoding, origin, strict};
 use crate::state::State;
 use crate::state::extensions::ValueRequest;
 use crate::state::routes::{self, Found, Route, RowPath, Target};
 use crate::state::view::View;
 use bytes::Bytes;
-use http::header::{ALLOW, CONNECTION, EXPECT, HeaderValue};
+use http::header::{ACCESS_CONTROL_REQUEST_METHOD, ALLOW, CONNECTION, EXPECT, HeaderValue};
 use http::request::Parts;
 use http::{Request, Response, StatusCode};
 use http_body::Body as _;
@@ -110,6 +110,7 @@ async fn handle(
     if !body.is_end_stream() {
         Box::pin(skip_body(&parts, &mut body, &mut response)).await;
     }
+    state.config.allowed_origins.complete(port, &parts.headers, response.headers_mut());
     if matches!(verb, Verb::Get | Verb::Head) {
         caching::complete(&mut response, label == Label::ROW, || state.asks_for_users());
     }
@@ -240,6 +241,12 @@ async fn answer<'a>(
     headers.check()?;
     let changes = matches!(verb, Verb::Put | Verb::Post | Verb::Patch | Verb::Delete);
     origin::check(&headers, changes, port, &state.config, || state.asks_for_users())?;
+    if verb == Verb::Options
+        && parts.headers.contains_key(ACCESS_CONTROL_REQUEST_METHOD)
+        && state.config.allowed_origins.allow(port, headers.origin)
+    {
+        return Ok(cors::preflight());
+    }
     let Some((found, route)) = found else {
         if verb == Verb::Options && path == "*" {
             return Ok(empty(StatusCode::NO_CONTENT));

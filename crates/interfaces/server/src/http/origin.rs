@@ -3,7 +3,8 @@
 //! Any web page can make a visitor's browser send a request to `localhost` or a private network.
 //! Forms, images and plain-text requests need no CORS preflight. Browsers report a request's source
 //! in `Sec-Fetch-Site` and `Origin`, while other clients send neither header. State-changing
-//! browser requests are therefore accepted only from this server's own site.
+//! browser requests are therefore accepted only from this server's own site, and from the origins
+//! that [`cors`](super::cors) allows.
 //!
 //! A server that listens only on loopback has no users and no TLS, so it is stricter. It also
 //! rejects cross-site reads, requests for a hostname that an attacker could control (DNS
@@ -36,6 +37,9 @@ pub(crate) fn check(
     if is_private {
         check_host(headers.host, shared)?;
         check_proxy(headers)?;
+    }
+    if config.allowed_origins.allow(port, headers.origin) {
+        return Ok(());
     }
     // Allow links from other sites: following a link shows the value to the visitor, but reveals
     // nothing to that site. Frames and `<object>` elements also count as navigation, but are
@@ -76,8 +80,8 @@ fn check_site(headers: &RequestHeaders<'_>, shared: &str) -> HttpResult<()> {
         Kind::CrossSite,
         format!(
             "Cross-origin requests are not allowed, and this request came from {}. Send it through your \
-             backend, or use a reverse proxy to serve the page and Skein from the same origin. Nothing \
-             changed.",
+             backend, or start the server with --allow-origin to open its data port to that origin. \
+             Nothing changed.",
             clip(&origin)
         ),
     ))

@@ -388,3 +388,32 @@ fn pages_lead_on_and_watches_speak_through_a_proxy_with_its_defaults() {
         lines.find(|line| line.contains(&time.to_string()) && line.contains(accept)).unwrap();
     }
 }
+
+#[test]
+fn an_allowed_origin_may_use_the_data_port_with_a_token() {
+    let origin = ("Origin", "https://shop.example");
+    let cell = Locked::with(&["--allow-origin", origin.1]);
+    let (server, root) = (&cell.server, bearer(&cell.root));
+    let (token, site) = (("Authorization", &root[..]), ("Sec-Fetch-Site", "cross-site"));
+    let is_readable = |reply: &Reply| reply.header("access-control-allow-origin").is_some();
+
+    let preflight = [origin, site, ("Access-Control-Request-Method", "PUT")];
+    let reply = ask(&server.http, "OPTIONS", "/missing/a", &preflight, b"");
+    assert_eq!((reply.status, reply.said("access-control-allow-origin")), (204, origin.1));
+    assert!(!is_readable(&ask(&server.admin, "OPTIONS", "/orders/a", &preflight, b"")));
+
+    written(&ask(&server.http, "PUT", "/orders/a", &[origin, site, token], b"1"));
+    let anonymous = ask(&server.http, "GET", "/orders/a", &[origin, site], b"");
+    assert!(anonymous.status == 401 && is_readable(&anonymous));
+    for (address, origin) in [
+        (&server.admin, origin.1),
+        (&server.http, "https://shop.example.evil.test"),
+        (&server.http, "http://shop.example"),
+        (&server.http, "null"),
+    ] {
+        let headers = [("Origin", origin), site, token];
+        problem(&ask(address, "PUT", "/orders/a", &headers, b"2"), 403, "cross-site");
+        assert!(!is_readable(&ask(address, "GET", "/orders/a", &headers, b"")));
+    }
+    assert!(cell.data(&cell.root, "GET", "/orders/a", "").said("vary").contains("Origin"));
+}

@@ -4,13 +4,26 @@
 """
 
 from .core.batch import Batch
-from .core.values import Blob, Change, Changes, Key, Large, Latest, Row, Version, Written
+from .core.values import (
+    Blob,
+    Change,
+    Changes,
+    Key,
+    Large,
+    Latest,
+    Missing,
+    Row,
+    Version,
+    Written,
+    to_datetime,
+)
 from .errors import (
     Aborted,
     ChangeRefused,
     Collision,
     Contention,
     Decode,
+    Duplicate,
     Error,
     HistoryGone,
     Invalid,
@@ -21,7 +34,7 @@ from .errors import (
     Unusable,
     WrongCell,
 )
-from .sync import Client, Download, Part, Scan, Table, Transaction, Watch, connect
+from .sync import Client, Download, Matches, Part, Scan, Table, Transaction, Watch, connect
 
 __all__ = [
     "Aborted",
@@ -35,12 +48,15 @@ __all__ = [
     "Contention",
     "Decode",
     "Download",
+    "Duplicate",
     "Error",
     "HistoryGone",
     "Invalid",
     "Key",
     "Large",
     "Latest",
+    "Matches",
+    "Missing",
     "OutcomeUnknown",
     "Part",
     "Refused",
@@ -56,4 +72,5 @@ __all__ = [
     "Written",
     "WrongCell",
     "connect",
+    "to_datetime",
 ]

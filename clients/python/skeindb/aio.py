@@ -9,16 +9,18 @@ import asyncio
 import copy
 import inspect
 import os
+from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable, Iterable
 from contextlib import closing
 from time import monotonic
-from typing import IO, TYPE_CHECKING, Any, Generic, TypeVar, cast
+from typing import IO, TYPE_CHECKING, Any, Generic, TypeVar, cast, overload
 
+from ._opening import opening
 from .core import batch, large, requests, rows, streams
 from .core.batch import Batch, MergeOrSteps, Op, Unchanged, op
 from .core.effects import Connect, Receive, Send, Steps
-from .core.indexes import Pages, Term
+from .core.pages import Pages, Term, index_path
 from .core.peers import IDLE_MAX, Peers
 from .core.settings import settings
 from .core.streams import Pick, Query
@@ -31,12 +33,17 @@ from .core.values import (
     Expires,
     Key,
     Latest,
+    Missing,
     Row,
-    TableName,
+    Time,
+    TypedTable,
     V,
     Version,
     Written,
     key_bytes,
+    optional_timestamp,
+    row_of,
+    timestamp,
 )
 from .errors import Unavailable
 from .sync import Part, _parts, _pieces
@@ -50,7 +57,7 @@ if TYPE_CHECKING:
 
     from .frames import Values
 
-__all__ = ["Client", "Download", "Scan", "Table", "Transaction", "Watch", "connect"]
+__all__ = ["Client", "Download", "Matches", "Scan", "Table", "Transaction", "Watch", "connect"]
 
 T = TypeVar("T")
 
@@ -214,9 +221,16 @@ class Client:
         other._timeout = timeout
         return other
 
-    def table(self, name: str | int) -> Table[Any]:
-        """The table with this name or ID. Sends no request."""
-        return Table(self, name)
+    @overload
+    def table(self, name: str | int, *, model: type[V]) -> Table[V]: ...
+    @overload
+    def table(self, name: str | int) -> Table[Any]: ...
+    def table(self, name: str | int, *, model: Any = None) -> Table[Any]:
+        """The table with this name or ID. Sends no request.
+
+        `model` is the type of the values: a dataclass, a pydantic model, or a type such as `int`.
+        """
+        return Table(self, name, model)
 
     async def commit(self, batch: Batch, *, id: str | UUID | None = None) -> Written:
         """Commits a batch atomically. Passing your own `id` makes the call idempotent."""
@@ -263,13 +277,15 @@ class Transaction:
         self._run = run
         self._first = asyncio.Lock()
 
-    async def get(self, table: Table[V], key: Key) -> Row[V]:
+    async def get(self, table: Table[V], key: Key) -> Row[V] | Missing:
         run = self._run
         # The first read sets the timestamp of the snapshot. Later ones may overlap.
         async with self._first:
             if run.span is None:
-                return Row(*await self._client._in_turn(run.get(table, key), run.deadline))
-        return Row(*await self._client._in_turn(run.get(table, key), run.deadline))
+                return row_of(
+                    table, key, await self._client._in_turn(run.get(table, key), run.deadline)
+                )
+        return row_of(table, key, await self._client._in_turn(run.get(table, key), run.deadline))
 
     def put(self, table: Table[V], key: Key, value: V, *, expires: Expires = None) -> None:
         self._run.write(table, key, "update", value, expires)
@@ -282,30 +298,32 @@ class Transaction:
         self._run.write(table, key, "delete")
 
 
-class Table(TableName, Generic[V]):
-    """A table whose values have the type `V`. The type is not checked at run time.
+class Table(TypedTable[V]):
+    """A table whose values have the type `V`. The type is checked if the table has a model.
 
     `unchanged` is a row that was read, or a timestamp. If the row has changed since, the write
     raises `Stale`. `expires` is the TTL: a number of seconds, a `timedelta`, or text such as `30m`
-    or `30m idle`.
+    or `30m idle`. It can also be the `datetime` at which the row expires.
     """
 
-    def __init__(self, client: Client, name: str | int) -> None:
-        super().__init__(name)
+    def __init__(self, client: Client, name: str | int, model: Any) -> None:
+        super().__init__(name, model)
         self._client = client
 
     async def _write(self, it: Op) -> Written:
         return await self._client._do(rows.write, it)
 
-    async def get(self, key: Key, *, at: int | None = None) -> Row[V]:
+    async def get(self, key: Key, *, at: Time | None = None) -> Row[V] | Missing:
         """Reads a row, including every acknowledged write, or as of the timestamp `at`."""
-        return Row(*await self._client._do(rows.read, self, key_bytes(key), at))
+        return row_of(self, key, await self._client._do(rows.read, self, key_bytes(key), at))
 
     async def latest(self, key: Key) -> Latest[V]:
         """Returns the newest version in the row's replication group, waiting up to 3 s."""
         return await self._client._do(rows.latest, self, key_bytes(key))
 
-    async def get_many(self, keys: Iterable[Key], *, at: int | None = None) -> list[Row[V]]:
+    async def get_many(
+        self, keys: Iterable[Key], *, at: Time | None = None
+    ) -> list[Row[V] | Missing]:
         """Reads rows from one snapshot, and returns them in the order of `keys`."""
         return await self._client._do(rows.read_many, self, keys, at)
 
@@ -379,7 +397,7 @@ class Table(TableName, Generic[V]):
             await client._in_turn(upload.add(piece), client._deadline())
         return await client._in_turn(upload.finish(), client._deadline())
 
-    async def download(self, key: Key, *, at: int | None = None) -> Download | None:
+    async def download(self, key: Key, *, at: Time | None = None) -> Download | None:
         """Opens a value of any size, optionally as of `at`. Returns `None` if the row is missing.
 
         If the row is overwritten, this version must stay in the history until it has been read.
@@ -388,74 +406,76 @@ class Table(TableName, Generic[V]):
         exists = await self._client._in_turn(ranges.begin(at), self._client._deadline())
         return Download(self._client, ranges) if exists else None
 
-    async def query(
+    def query(
         self,
         index: str,
         *equal: Term,
         start: Term | None = None,
         end: Term | None = None,
         reverse: bool = False,
-        at: int | None = None,
-    ) -> AsyncIterator[Version[V]]:
+        at: Time | None = None,
+        limit: int | None = None,
+    ) -> Matches[V]:
         """Queries an index, and returns the matching rows of one snapshot in index order.
 
         Indexed values must match `equal`, or lie in the range [`start`, `end`). An array must
-        contain every value in `equal`. If the index is being built, the call waits up to the
-        timeout.
+        contain every value in `equal`. If the index is being built, reading the rows waits up to
+        the timeout.
         """
-        pages = Pages(self, index, equal, start, end, reverse, at)
-
-        async def follow(page: list[Version[V]]) -> AsyncIterator[Version[V]]:
-            while True:
-                for version in page:
-                    yield version
-                if not pages.next:
-                    return
-                page = await self._client._do(pages.read)
-
-        return follow(await self._client._do(pages.read))
+        path = index_path(self, index, equal, start, end, reverse, at)
+        return Matches(self._client, Query(self, b"", None, limit=limit), path)
 
     async def count(
-        self, *, prefix: Key = "", start: Key = "", end: Key | None = None, at: int | None = None
+        self, *, prefix: Key = "", start: Key = "", end: Key | None = None, at: Time | None = None
     ) -> int:
         """The number of rows that a scan would return."""
-        query = Query(self, *streams.key_range(prefix, start, end), until=at)
+        query = Query(self, *streams.key_range(prefix, start, end), until=optional_timestamp(at))
         return await self._client._do(streams.count, query)
 
+    @opening
     async def scan(
         self,
         *,
         prefix: Key = "",
         start: Key = "",
         end: Key | None = None,
-        at: int | None = None,
-        since: int = 0,
+        at: Time | None = None,
+        since: Time = 0,
         pick: Pick = "latest",
         reverse: bool = False,
         slices: int = 1,
+        limit: int | None = None,
     ) -> Scan[V]:
         """Scans one snapshot of the key range [`start`, `end`), optionally as of timestamp `at`.
 
         `since` leaves out versions at or before that time. `pick="between"` returns all versions,
         with deletions. `slices` is the number of parallel streams, a power of two; keys are in
-        order only within a slice.
+        order only within a slice. `limit` is the maximum number of rows.
         """
         keys = streams.key_range(prefix, start, end)
-        query = Query(self, *keys, since, at, pick, reverse, slices)
+        since, at = timestamp("since", since), optional_timestamp(at)
+        query = Query(self, *keys, since, at, pick, reverse, slices, limit)
         return Scan(self._client, await self._client._do(streams.snapshot, query))
 
-    async def history(self, key: Key, *, since: int = 0) -> Scan[V | None]:
+    @opening
+    async def history(self, key: Key, *, since: Time = 0) -> Scan[V | None]:
         """The retained versions of a row, the newest first."""
-        query = streams.history(self, key, since)
+        query = streams.history(self, key, timestamp("since", since))
         return Scan(self._client, await self._client._do(streams.snapshot, query))
 
+    @opening
     async def watch(
-        self, *, since: int | None = None, prefix: Key = "", start: Key = "", end: Key | None = None
+        self,
+        *,
+        since: Time | None = None,
+        prefix: Key = "",
+        start: Key = "",
+        end: Key | None = None,
     ) -> Watch[V]:
         """Streams changes after `since` (default: now). With 0, existing rows are sent first."""
         if since is None:
             since = await self._client._do(rows.settle, self, 0)
-        query = Query(self, *streams.key_range(prefix, start, end), since)
+        query = Query(self, *streams.key_range(prefix, start, end), timestamp("since", since))
         return Watch(streams.Watcher(self._client._peers, query))
 
 
@@ -493,23 +513,21 @@ class Download:
         raise StopAsyncIteration
 
 
-class Scan(Generic[V]):
-    """A snapshot, reread on each iteration or conversion. Reads resume after a disconnect."""
+class _Rows(ABC, Generic[V]):
+    """Rows that can be iterated over, or converted to a data frame."""
 
-    def __init__(self, client: Client, query: Query, slices: range | None = None) -> None:
-        assert query.until is not None
-        self.time: int = query.until
-        """The timestamp of the snapshot. A watch can continue from here."""
+    def __init__(self, client: Client, query: Query) -> None:
         self._client = client
         self._query = query
-        self._slices = slices or range(query.slices)
 
-    async def _lines(self, bytes_min: int = 1) -> AsyncIterator[bytes]:
-        client = self._client
-        slices = streams.Slices(client._peers, self._query, self._slices, client._timeout)
-        with closing(slices):
-            while lines := await _perform(slices.read(bytes_min)):
-                yield lines
+    @abstractmethod
+    def _lines(self, bytes_min: int = 1) -> AsyncIterator[bytes]:
+        """Reads the rows as blocks of NDJSON."""
+
+    async def _pages(self, path: str) -> AsyncIterator[bytes]:
+        pages = Pages(path, self._query.limit)
+        while lines := await self._client._do(pages.read):
+            yield lines
 
     async def __aiter__(self) -> AsyncIterator[Version[V]]:
         async for lines in self._lines():
@@ -535,7 +553,50 @@ class Scan(Generic[V]):
 
         return await asyncio.to_thread(frames.to_pandas, await self.to_arrow(values))
 
-    def parts(self) -> list[Part]:
+
+class Matches(_Rows[V]):
+    """The result of an index query. Each iteration or conversion runs the query again."""
+
+    def __init__(self, client: Client, query: Query, path: str) -> None:
+        super().__init__(client, query)
+        self._path = path
+
+    def __bool__(self) -> bool:
+        raise TypeError("a query has no truth value; use first() to check whether a row matches")
+
+    def _lines(self, bytes_min: int = 1) -> AsyncIterator[bytes]:
+        return self._pages(self._path)
+
+    async def first(self) -> Version[V] | None:
+        """The first matching row, if there is one."""
+        pages = Pages(self._path, 0 if self._query.limit == 0 else 1)
+        lines = await self._client._do(pages.read)
+        return streams.versions(lines, self._query)[0] if lines else None
+
+
+class Scan(_Rows[V]):
+    """A snapshot, reread on each iteration or conversion. Reads resume after a disconnect."""
+
+    def __init__(self, client: Client, query: Query, slices: range | None = None) -> None:
+        super().__init__(client, query)
+        assert query.until is not None
+        self.time: int = query.until
+        """The timestamp of the snapshot. A watch can continue from here."""
+        self._slices = slices or range(query.slices)
+
+    def _lines(self, bytes_min: int = 1) -> AsyncIterator[bytes]:
+        if self._query.limit is None:
+            return self._streams(bytes_min)
+        return self._pages(self._query.path("scan"))
+
+    async def _streams(self, bytes_min: int) -> AsyncIterator[bytes]:
+        client = self._client
+        slices = streams.Slices(client._peers, self._query, self._slices, client._timeout)
+        with closing(slices):
+            while lines := await _perform(slices.read(bytes_min)):
+                yield lines
+
+    def parts(self) -> list[Part[V]]:
         """One part for each slice, to be read in other processes."""
         return _parts(self._client._peers, self._client._timeout, self._query, self._slices)
 

@@ -61,6 +61,12 @@ class Collision(Refused):
     """The row being created already exists."""
 
 
+class Duplicate(Refused):
+    """Another row has the same value in the unique index named by `index`."""
+
+    index: str
+
+
 class ChangeRefused(Refused):
     """A change failed: bound exceeded, missing field, failed test or wrong type."""
 

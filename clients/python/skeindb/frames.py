@@ -227,12 +227,12 @@ def sample(scan: Scan[Any], values: Values) -> Layout:
     return replace(layout, sampled=layout.parse(next(scan._lines(BLOCK_BYTES), b"")).schema)
 
 
-def blocks(layout: Layout, part: Part) -> Iterator[pa.Table]:
+def blocks(layout: Layout, part: Part[Any]) -> Iterator[pa.Table]:
     for lines in part.open()._lines(BLOCK_BYTES):
         yield layout.join([layout.parse(lines)])
 
 
-def _partition(layout: Layout, part: Part) -> Any:
+def _partition(layout: Layout, part: Part[Any]) -> Any:
     return to_pandas(pa.concat_tables([layout.join([]), *blocks(layout, part)]))
 
 

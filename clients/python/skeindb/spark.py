@@ -65,7 +65,7 @@ class SkeinDataSource(DataSource):
 
 
 class _Reader(DataSourceReader):
-    def __init__(self, parts: list[Part], layout: frames.Layout, schema: pa.Schema) -> None:
+    def __init__(self, parts: list[Part[Any]], layout: frames.Layout, schema: pa.Schema) -> None:
         self._parts = parts
         self._layout = layout
         self._schema = schema

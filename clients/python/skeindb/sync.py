@@ -7,16 +7,17 @@ import io
 import os
 import socket
 import threading
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing
 from dataclasses import dataclass, replace
 from time import monotonic, sleep
-from typing import IO, TYPE_CHECKING, Any, Generic, TypeVar
+from typing import IO, TYPE_CHECKING, Any, Generic, TypeVar, overload
 
 from .core import batch, large, requests, rows, streams
 from .core.batch import Batch, MergeOrSteps, Op, Unchanged, op
 from .core.effects import Connect, Receive, Send, Steps
-from .core.indexes import Pages, Term
+from .core.pages import Pages, Term, index_path
 from .core.peers import Peers
 from .core.settings import Settings, settings
 from .core.streams import Pick, Query
@@ -29,12 +30,18 @@ from .core.values import (
     Expires,
     Key,
     Latest,
+    Missing,
     Row,
     TableName,
+    Time,
+    TypedTable,
     V,
     Version,
     Written,
     key_bytes,
+    optional_timestamp,
+    row_of,
+    timestamp,
 )
 
 if TYPE_CHECKING:
@@ -169,9 +176,16 @@ class Client:
         other._timeout = timeout
         return other
 
-    def table(self, name: str | int) -> Table[Any]:
-        """The table with this name or ID. Sends no request."""
-        return Table(self, name)
+    @overload
+    def table(self, name: str | int, *, model: type[V]) -> Table[V]: ...
+    @overload
+    def table(self, name: str | int) -> Table[Any]: ...
+    def table(self, name: str | int, *, model: Any = None) -> Table[Any]:
+        """The table with this name or ID. Sends no request.
+
+        `model` is the type of the values: a dataclass, a pydantic model, or a type such as `int`.
+        """
+        return Table(self, name, model)
 
     def commit(self, batch: Batch, *, id: str | UUID | None = None) -> Written:
         """Commits a batch atomically. Passing your own `id` makes the call idempotent."""
@@ -215,9 +229,9 @@ class Transaction:
         self._run = run
         self._lock = threading.Lock()
 
-    def get(self, table: Table[V], key: Key) -> Row[V]:
+    def get(self, table: Table[V], key: Key) -> Row[V] | Missing:
         with self._lock:
-            return Row(*_perform(self._run.get(table, key)))
+            return row_of(table, key, _perform(self._run.get(table, key)))
 
     def put(self, table: Table[V], key: Key, value: V, *, expires: Expires = None) -> None:
         self._run.write(table, key, "update", value, expires)
@@ -230,30 +244,30 @@ class Transaction:
         self._run.write(table, key, "delete")
 
 
-class Table(TableName, Generic[V]):
-    """A table whose values have the type `V`. The type is not checked at run time.
+class Table(TypedTable[V]):
+    """A table whose values have the type `V`. The type is checked if the table has a model.
 
     `unchanged` is a row that was read, or a timestamp. If the row has changed since, the write
     raises `Stale`. `expires` is the TTL: a number of seconds, a `timedelta`, or text such as `30m`
-    or `30m idle`.
+    or `30m idle`. It can also be the `datetime` at which the row expires.
     """
 
-    def __init__(self, client: Client, name: str | int) -> None:
-        super().__init__(name)
+    def __init__(self, client: Client, name: str | int, model: Any) -> None:
+        super().__init__(name, model)
         self._client = client
 
     def _write(self, it: Op) -> Written:
         return self._client._do(rows.write, it)
 
-    def get(self, key: Key, *, at: int | None = None) -> Row[V]:
+    def get(self, key: Key, *, at: Time | None = None) -> Row[V] | Missing:
         """Reads a row, including every acknowledged write, or as of the timestamp `at`."""
-        return Row(*self._client._do(rows.read, self, key_bytes(key), at))
+        return row_of(self, key, self._client._do(rows.read, self, key_bytes(key), at))
 
     def latest(self, key: Key) -> Latest[V]:
         """Returns the newest version in the row's replication group, waiting up to 3 s."""
         return self._client._do(rows.latest, self, key_bytes(key))
 
-    def get_many(self, keys: Iterable[Key], *, at: int | None = None) -> list[Row[V]]:
+    def get_many(self, keys: Iterable[Key], *, at: Time | None = None) -> list[Row[V] | Missing]:
         """Reads rows from one snapshot, and returns them in the order of `keys`."""
         return self._client._do(rows.read_many, self, keys, at)
 
@@ -325,7 +339,7 @@ class Table(TableName, Generic[V]):
             _perform(upload.add(piece))
         return _perform(upload.finish())
 
-    def download(self, key: Key, *, at: int | None = None) -> Download | None:
+    def download(self, key: Key, *, at: Time | None = None) -> Download | None:
         """Opens a value of any size, optionally as of `at`. Returns `None` if the row is missing.
 
         If the row is overwritten, this version must stay in the history until it has been read.
@@ -340,28 +354,23 @@ class Table(TableName, Generic[V]):
         start: Term | None = None,
         end: Term | None = None,
         reverse: bool = False,
-        at: int | None = None,
-    ) -> Iterator[Version[V]]:
+        at: Time | None = None,
+        limit: int | None = None,
+    ) -> Matches[V]:
         """Queries an index, and returns the matching rows of one snapshot in index order.
 
         Indexed values must match `equal`, or lie in the range [`start`, `end`). An array must
-        contain every value in `equal`. If the index is being built, the call waits up to the
-        timeout.
+        contain every value in `equal`. If the index is being built, reading the rows waits up to
+        the timeout.
         """
-        pages = Pages(self, index, equal, start, end, reverse, at)
-
-        def follow(first: list[Version[V]]) -> Iterator[Version[V]]:
-            yield from first
-            while pages.next:
-                yield from self._client._do(pages.read)
-
-        return follow(self._client._do(pages.read))
+        path = index_path(self, index, equal, start, end, reverse, at)
+        return Matches(self._client, Query(self, b"", None, limit=limit), path)
 
     def count(
-        self, *, prefix: Key = "", start: Key = "", end: Key | None = None, at: int | None = None
+        self, *, prefix: Key = "", start: Key = "", end: Key | None = None, at: Time | None = None
     ) -> int:
         """The number of rows that a scan would return."""
-        query = Query(self, *streams.key_range(prefix, start, end), until=at)
+        query = Query(self, *streams.key_range(prefix, start, end), until=optional_timestamp(at))
         return self._client._do(streams.count, query)
 
     def scan(
@@ -370,34 +379,41 @@ class Table(TableName, Generic[V]):
         prefix: Key = "",
         start: Key = "",
         end: Key | None = None,
-        at: int | None = None,
-        since: int = 0,
+        at: Time | None = None,
+        since: Time = 0,
         pick: Pick = "latest",
         reverse: bool = False,
         slices: int = 1,
+        limit: int | None = None,
     ) -> Scan[V]:
         """Scans one snapshot of the key range [`start`, `end`), optionally as of timestamp `at`.
 
         `since` leaves out versions at or before that time. `pick="between"` returns all versions,
         with deletions. `slices` is the number of parallel streams, a power of two; keys are in
-        order only within a slice.
+        order only within a slice. `limit` is the maximum number of rows.
         """
         keys = streams.key_range(prefix, start, end)
-        query = Query(self, *keys, since, at, pick, reverse, slices)
+        since, at = timestamp("since", since), optional_timestamp(at)
+        query = Query(self, *keys, since, at, pick, reverse, slices, limit)
         return Scan(self._client, self._client._do(streams.snapshot, query))
 
-    def history(self, key: Key, *, since: int = 0) -> Scan[V | None]:
+    def history(self, key: Key, *, since: Time = 0) -> Scan[V | None]:
         """The retained versions of a row, the newest first."""
-        query = streams.history(self, key, since)
+        query = streams.history(self, key, timestamp("since", since))
         return Scan(self._client, self._client._do(streams.snapshot, query))
 
     def watch(
-        self, *, since: int | None = None, prefix: Key = "", start: Key = "", end: Key | None = None
+        self,
+        *,
+        since: Time | None = None,
+        prefix: Key = "",
+        start: Key = "",
+        end: Key | None = None,
     ) -> Watch[V]:
         """Streams changes after `since` (default: now). With 0, existing rows are sent first."""
         if since is None:
             since = self._client._do(rows.settle, self, 0)
-        query = Query(self, *streams.key_range(prefix, start, end), since)
+        query = Query(self, *streams.key_range(prefix, start, end), timestamp("since", since))
         return Watch(streams.Watcher(self._client._peers, query))
 
 
@@ -433,23 +449,21 @@ class Download(io.BufferedReader):
         """The timestamp of the version."""
 
 
-class Scan(Generic[V]):
-    """A snapshot, reread on each iteration or conversion. Reads resume after a disconnect."""
+class _Rows(ABC, Generic[V]):
+    """Rows that can be iterated over, or converted to a data frame."""
 
-    def __init__(self, client: Client, query: Query, slices: range | None = None) -> None:
-        assert query.until is not None
-        self.time: int = query.until
-        """The timestamp of the snapshot. A watch can continue from here."""
+    def __init__(self, client: Client, query: Query) -> None:
         self._client = client
         self._query = query
-        self._slices = slices or range(query.slices)
 
+    @abstractmethod
     def _lines(self, bytes_min: int = 1) -> Iterator[bytes]:
-        client = self._client
-        slices = streams.Slices(client._peers, self._query, self._slices, client._timeout)
-        with closing(slices):
-            while lines := _perform(slices.read(bytes_min)):
-                yield lines
+        """Reads the rows as blocks of NDJSON."""
+
+    def _pages(self, path: str) -> Iterator[bytes]:
+        pages = Pages(path, self._query.limit)
+        while lines := self._client._do(pages.read):
+            yield lines
 
     def __iter__(self) -> Iterator[Version[V]]:
         for lines in self._lines():
@@ -474,35 +488,80 @@ class Scan(Generic[V]):
 
         return frames.to_pandas(self.to_arrow(values))
 
+
+class Matches(_Rows[V]):
+    """The result of an index query. Each iteration or conversion runs the query again."""
+
+    def __init__(self, client: Client, query: Query, path: str) -> None:
+        super().__init__(client, query)
+        self._path = path
+
+    def __bool__(self) -> bool:
+        raise TypeError("a query has no truth value; use first() to check whether a row matches")
+
+    def _lines(self, bytes_min: int = 1) -> Iterator[bytes]:
+        return self._pages(self._path)
+
+    def first(self) -> Version[V] | None:
+        """The first matching row, if there is one."""
+        pages = Pages(self._path, 0 if self._query.limit == 0 else 1)
+        lines = self._client._do(pages.read)
+        return streams.versions(lines, self._query)[0] if lines else None
+
+
+class Scan(_Rows[V]):
+    """A snapshot, reread on each iteration or conversion. Reads resume after a disconnect."""
+
+    def __init__(self, client: Client, query: Query, slices: range | None = None) -> None:
+        super().__init__(client, query)
+        assert query.until is not None
+        self.time: int = query.until
+        """The timestamp of the snapshot. A watch can continue from here."""
+        self._slices = slices or range(query.slices)
+
+    def _lines(self, bytes_min: int = 1) -> Iterator[bytes]:
+        if self._query.limit is None:
+            return self._streams(bytes_min)
+        return self._pages(self._query.path("scan"))
+
+    def _streams(self, bytes_min: int) -> Iterator[bytes]:
+        client = self._client
+        slices = streams.Slices(client._peers, self._query, self._slices, client._timeout)
+        with closing(slices):
+            while lines := _perform(slices.read(bytes_min)):
+                yield lines
+
     def to_dask(self, values: Values = None) -> dask.dataframe.DataFrame:
         """A lazy frame with one partition for each slice."""
         from . import frames
 
-        return frames.to_dask(self, values)
+        # Frames do not use the model, so the workers need not be able to import it.
+        query = replace(self._query, table=TableName(self._query.table.name))
+        return frames.to_dask(Scan(self._client, query, self._slices), values)
 
-    def parts(self) -> list[Part]:
+    def parts(self) -> list[Part[V]]:
         """One part for each slice, to be read in other processes."""
         return _parts(self._client._peers, self._client._timeout, self._query, self._slices)
 
 
 @dataclass(frozen=True)
-class Part:
+class Part(Generic[V]):
     """One slice of a snapshot. It can be pickled, and then includes the client's token."""
 
     _settings: Settings
     _query: Query
     number: int
 
-    def open(self) -> Scan[Any]:
+    def open(self) -> Scan[V]:
         """Connects to the cell, and returns the rows of this slice."""
         client = Client(Peers(self._settings))
         client._do(requests.hello)
         return Scan(client, self._query, range(self.number, self.number + 1))
 
 
-def _parts(peers: Peers, timeout: float, query: Query, slices: range) -> list[Part]:
+def _parts(peers: Peers, timeout: float, query: Query, slices: range) -> list[Part[Any]]:
     shared = replace(peers.settings, cell=peers.cell, timeout=timeout, cache_bytes=0)
-    query = replace(query, table=TableName(query.table.name))
+    query = replace(query, table=TableName(query.table.name, query.table._model))
     return [Part(shared, query, number) for number in slices]
 
 

@@ -9,7 +9,7 @@ import pytest
 from shells import Proxy, done, each, in_both, listed, transact
 
 import skeindb
-from skeindb.core import indexes
+from skeindb.core import pages
 from skeindb.core.http import HttpResponse, Verdict
 
 MIB = 1 << 20
@@ -143,7 +143,7 @@ def test_both_directions_continue_when_their_peer_is_killed(three):
 
 @in_both
 async def test_a_query_follows_pages_of_one_snapshot(connect, solo, monkeypatch):
-    monkeypatch.setattr(indexes, "PAGE_ROWS", 2)
+    monkeypatch.setattr(pages, "PAGE_ROWS", 2)
     name = f"orders{next(_numbers)}"
     solo.create_table(name, index={"tags": "/tags"}, unique={"n": "/n"})
     db = await connect(solo.http)
@@ -155,13 +155,23 @@ async def test_a_query_follows_pages_of_one_snapshot(connect, solo, monkeypatch)
         return [row.value["n"] for row in await listed(table.query(*arguments, **options))]
 
     assert [await found("tags", it) for it in (7, "7", "a&b +", "x")] == [[0], [1], [2, 3], []]
+    for limit in 0, 1, 3, 4, 9:
+        assert await found("n", limit=limit) == [0, 1, 2, 3, 4][:limit]
+        for options in {}, {"reverse": True}, {"start": "k1"}, {"pick": "between"}:
+            limited = [row async for row in each(table.scan(limit=limit, **options))]
+            assert limited == (await listed(table.scan(**options)))[:limit]
+    assert (await done(table.query("n", start=2).first())).key == "k2"
+    assert await done(table.query("n", 99).first()) is None
+    with pytest.raises(TypeError, match="first"):
+        bool(table.query("n", 99))
     assert await found("tags", "a&b +", True) == [2]
     assert await found("n", start=0, end=4, reverse=True) == [3, 2, 1, 0]
-    rows = await done(table.query("n"))
+    rows = each(table.query("n"))
+    await anext(rows)
     await done(table.delete("k4"))
-    assert len(await listed(rows)) == len(await found("n", at=last.time)) == 5
-    assert await refusal(lambda: table.query("nothing")) == "index-not-found"
-    with pytest.raises(skeindb.Refused) as duplicate:
+    assert 1 + len(await listed(rows)) == len(await found("n", at=last.time)) == 5
+    assert await refusal(lambda: table.query("nothing").first()) == "index-not-found"
+    with pytest.raises(skeindb.Duplicate) as duplicate:
         await done(table.put("other", {"n": 1}))
     assert (duplicate.value.kind, duplicate.value.index) == ("duplicate", "n")
     for value in None, float("nan"):

@@ -30,6 +30,6 @@ def test_latest_returns_the_newest_version_and_names_the_missing_cells(tmp_path,
         ams.table("carts").put("a b", [1])
         assert eventually(latest).value == [1]
         ams.table("carts").delete("a b")
-        assert not eventually(latest).exists
+        assert not eventually(latest)
         peers["ams"].kill()
         assert carts.latest("a b").missing == ["ams"]

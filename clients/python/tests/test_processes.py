@@ -69,14 +69,15 @@ print(*{name.split(".")[0] for name in set(sys.modules) - before} - sys.stdlib_m
 
 def test_both_shells_have_the_same_methods():
     def methods(it):
-        public = [name for name in vars(it) if not name.startswith("_") and name != "to_dask"]
+        found = inspect.getmembers(it, inspect.isfunction)
+        public = {name for name, _ in found if name[0] != "_"} - {"to_dask"}
         parameters = {name: inspect.signature(getattr(it, name)).parameters for name in public}
         return {
             name: [(p.name, p.kind, p.default) for p in it.values()]
             for name, it in parameters.items()
         }
 
-    for name in "Client", "Table", "Transaction", "Scan", "Watch":
+    for name in "Client", "Table", "Transaction", "Matches", "Scan", "Watch":
         assert methods(getattr(skeindb, name)) == methods(getattr(skeindb.aio, name))
 
 

@@ -29,9 +29,13 @@ async def test_keys_and_values_come_back_as_they_were_written(connect, solo, tab
     await done(db.commit(batch))
     rows = await done(many.get_many([*KEYS, "missing"]))
     assert [(it.value, it.exists) for it in rows] == [(it, True) for it in VALUES] + [(None, False)]
-    assert {it.key: it.value for it in await listed(many.scan())} == dict(
-        zip(KEYS, VALUES, strict=True)
-    )
+    scanned = await listed(many.scan())
+    raw_keys = [key if isinstance(key, bytes) else key.encode() for key in KEYS]
+    assert {it.raw_key: it.value for it in scanned} == dict(zip(raw_keys, VALUES, strict=True))
+    for it in scanned:
+        assert isinstance(it.key, str) and (await done(one.get(it.key))).value == it.value
+    assert [bool(row) for row in rows] == [True] * len(KEYS) + [False]
+    assert not await done(one.get("missing"))
     large = bytes(range(256)) * 16_000
     await done(one.put("large", large))
     assert (await done(one.get("large"))).value == large
@@ -136,6 +140,9 @@ def test_bad_arguments_are_named_and_change_nothing(db, table):
         ("by", lambda: table.add("a", 1.5)),
         ("at", lambda: table.get("a", at=time.time())),
         ("keys", lambda: table.get_many("abc")),
+        ("key", lambda: table.put("\udcc3\udca9", 1)),
+        ("limit", lambda: table.scan(limit=1, slices=2)),
+        ("limit", lambda: table.query("n", limit=-1)),
         ("slices", lambda: table.scan(slices=3)),
         ("table", lambda: db.transact(lambda tx: tx.get("stock", "a"))),
         ("batch", lambda: db.commit(Batch())),

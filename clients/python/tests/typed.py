@@ -1,5 +1,8 @@
 """What a type checker tells users. `mypy --strict` fails if an ignored error does not occur."""
 
+from dataclasses import dataclass
+from uuid import uuid4
+
 import skeindb
 import skeindb.aio
 
@@ -26,3 +29,33 @@ async def awaited(db: skeindb.aio.Client) -> int | None:
         return (await tx.get(stock, "a")).value
 
     return await db.transact(read)
+
+
+@dataclass
+class User:
+    name: str
+
+
+def narrowed(db: skeindb.Client) -> str:
+    users, sessions = db.table("users", model=User), db.table("sessions", model=str)
+    users.put(uuid4(), {"name": "Ann"})  # type: ignore[arg-type]
+    skeindb.Batch().put(users, "a", User("Ann"))
+    skeindb.Batch().put(users, "a", 1)  # type: ignore[misc]
+    if user := users.query("name", "Ann").first():
+        sessions.put(user.value.name, user.key)
+    if session := sessions.get("token"):
+        return session.value
+    row = users.get("a")
+    print(row.value.name)  # type: ignore[union-attr]
+    users.delete("a", unchanged=row)
+    return row.value.name if row.exists else ""
+
+
+async def iterated(db: skeindb.aio.Client) -> None:
+    users = db.table("users", model=User)
+    async for match in users.query("name"):
+        print(match.value.age)  # type: ignore[attr-defined]
+    async for row in users.scan(limit=3):
+        print(row.value.age)  # type: ignore[attr-defined]
+    async with users.watch() as watch:
+        print((await anext(watch)).value.name)  # type: ignore[union-attr]

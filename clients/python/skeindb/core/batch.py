@@ -8,27 +8,31 @@ from typing import Any, NamedTuple
 
 from ..errors import Invalid
 from .http import Call
+from .models import check_round_trip, to_json
 from .values import (
     JSON,
     Blob,
     Expires,
     Key,
+    Missing,
     Row,
     TableName,
+    TypedTable,
+    V,
     Version,
     condition,
+    decode,
     encode,
     key_bytes,
     lifetime,
     quote,
-    to_json,
     whole,
 )
 
 OPS_MAX = 10_000
 BYTES_MAX = 32 << 20
 
-Unchanged = Row[Any] | Version[Any] | int | None
+Unchanged = Row[Any] | Missing | Version[Any] | int | None
 MergeOrSteps = dict[str, Any] | list[dict[str, Any]]
 
 _METHODS = {"update": "PUT", "create": "POST", "delete": "DELETE"}
@@ -116,6 +120,8 @@ def op(
             json.loads(bytes(value.data).decode())
         except ValueError as why:
             raise Invalid("value", f"it is not valid JSON: {why}") from None
+    if raw and table._model is not None and kind in ("update", "create"):
+        check_round_trip(table._model, value, decode(raw))
     if kind == "append" and raw and raw.content_type == JSON:
         raise Invalid("value", "only bytes or a Blob can be appended")
     if kind == "patch":
@@ -165,24 +171,22 @@ class Batch:
 
     def put(
         self,
-        table: TableName,
+        table: TypedTable[V],
         key: Key,
-        value: object,
+        value: V,
         *,
         unchanged: Unchanged = None,
         expires: Expires = None,
     ) -> Batch:
         return self._with(op(table, key, "update", value, unchanged, expires))
 
-    def create(
-        self, table: TableName, key: Key, value: object, *, expires: Expires = None
-    ) -> Batch:
+    def create(self, table: TypedTable[V], key: Key, value: V, *, expires: Expires = None) -> Batch:
         return self._with(op(table, key, "create", value, None, expires))
 
     def delete(self, table: TableName, key: Key, *, unchanged: Unchanged = None) -> Batch:
         return self._with(op(table, key, "delete", None, unchanged))
 
-    def hold(self, table: TableName, key: Key, *, unchanged: Row[Any] | int) -> Batch:
+    def hold(self, table: TableName, key: Key, *, unchanged: Row[Any] | Missing | int) -> Batch:
         """Requires that a row is unchanged, and does not write it."""
         return self._with(op(table, key, "hold", None, condition(unchanged)))
 

@@ -10,6 +10,7 @@ from ..errors import (
     Aborted,
     ChangeRefused,
     Collision,
+    Duplicate,
     Error,
     HistoryGone,
     Invalid,
@@ -25,7 +26,12 @@ HEAD_BYTES_MAX = 128 << 10
 RESPONSE_BYTES_MAX = 256 << 20
 RETRY_AFTER_MAX = 5
 
-_REFUSALS = {"collision": Collision, "change-refused": ChangeRefused, "history-gone": HistoryGone}
+_REFUSALS = {
+    "collision": Collision,
+    "duplicate": Duplicate,
+    "change-refused": ChangeRefused,
+    "history-gone": HistoryGone,
+}
 
 
 class Call(NamedTuple):

@@ -15,13 +15,14 @@ from .values import (
     Expires,
     Key,
     TableName,
+    Time,
     Written,
     condition,
     header_text,
     key_bytes,
     lifetime,
     quote,
-    whole,
+    timestamp,
 )
 
 CHUNK_BYTES = 4 << 20
@@ -117,14 +118,14 @@ class Ranges:
         self._first = b""
         self._is_past = False
 
-    def _ask(self, at: int | None, is_range: bool = True) -> Steps[HttpResponse]:
-        headers = "" if at is None else f"read-txclock: {whole('at', at)}\r\n"
+    def _ask(self, at: Time | None, is_range: bool = True) -> Steps[HttpResponse]:
+        headers = "" if at is None else f"read-txclock: {timestamp('at', at)}\r\n"
         if is_range:
             headers += f"range: bytes={self._offset}-{self._offset + CHUNK_BYTES - 1}\r\n"
         call, deadline = Call("GET", self._path, headers), monotonic() + self._timeout
         return (yield from requests.run(self._peers, call, self._row, deadline))
 
-    def begin(self, at: int | None) -> Steps[bool]:
+    def begin(self, at: Time | None) -> Steps[bool]:
         """Reads the first range. Returns whether the row has a value."""
         response = yield from self._ask(at)
         if response.status == 416:

@@ -11,36 +11,45 @@ from . import batch, requests
 from .batch import Op
 from .effects import Steps
 from .http import Call
+from .models import to_json
 from .peers import Peers, after_seen
 from .values import (
     JSON,
     MALFORMED,
+    UNKNOWN_EXPIRY,
     Blob,
     Key,
     Latest,
+    Missing,
     Row,
     State,
     TableName,
+    Time,
+    TypedTable,
     Written,
     blob_of,
     key_bytes,
+    key_text,
+    optional_timestamp,
     quote,
-    to_json,
-    whole,
+    row_of,
+    timestamp,
 )
 
 
-def _reading(at: int | None) -> str:
-    return "" if at is None else f"read-txclock: {whole('at', at)}\r\n"
+def _reading(at: Time | None) -> str:
+    return "" if at is None else f"read-txclock: {timestamp('at', at)}\r\n"
 
 
 def read(
-    peers: Peers, table: TableName, key: bytes, at: int | None, deadline: float
+    peers: Peers, table: TableName, key: bytes, at: Time | None, deadline: float
 ) -> Steps[State]:
+    at = optional_timestamp(at)
     headers = _reading(at)
     known = peers.cache.get((table.name, key))
     if known and at is not None and known.known_from <= at <= known.read_time:
-        return known._replace(read_time=at)
+        if known.expires != UNKNOWN_EXPIRY:
+            return known._replace(read_time=at)
     # A condition saves nothing for a missing row, or for a version after the timestamp of the read.
     if known and (known.raw is None or at is not None and at < known.time):
         known = None
@@ -64,12 +73,14 @@ def read(
             raw = None
         else:
             raise response.error()
-        state = State(raw, response.time("value-txclock"), response.time("read-txclock"))
+        read_time, ttl = response.time("read-txclock"), response.number("expires-in")
+        expires = None if ttl is None else read_time + ttl * 1_000_000
+        state = State(raw, response.time("value-txclock"), read_time, expires)
         peers.cache.put((table.name, key), state)
         return state
 
 
-def latest(peers: Peers, table: TableName, key: bytes, deadline: float) -> Steps[Latest[Any]]:
+def latest(peers: Peers, table: TypedTable[Any], key: bytes, deadline: float) -> Steps[Latest[Any]]:
     call = Call("GET", f"/flock/latest/{table._path.removeprefix('/table/')}?key={quote(key)}", "")
     response = yield from requests.run(peers, call, peers.hash_of(table, key), deadline)
     raw = None
@@ -79,13 +90,15 @@ def latest(peers: Peers, table: TableName, key: bytes, deadline: float) -> Steps
         raise response.error()
     cells = [entry.partition("=") for entry in response.headers.get("copies", "").split(", ")]
     missing = [cell for cell, _, state in cells if state == "unreachable"]
-    return Latest(raw, response.headers.get("origin-txclock"), missing)
+    return Latest(
+        row_of(table, key, State(raw, 0, 0)), response.headers.get("origin-txclock"), missing
+    )
 
 
 def read_many(
-    peers: Peers, table: TableName, keys: Iterable[Key], at: int | None, deadline: float
-) -> Steps[list[Row[Any]]]:
-    if isinstance(keys, str | bytes):
+    peers: Peers, table: TableName, keys: Iterable[Key], at: Time | None, deadline: float
+) -> Steps[list[Row[Any] | Missing]]:
+    if isinstance(keys, Key):
         raise Invalid("keys", "expected a list of keys, but got a single key")
     wanted = [key_bytes(key) for key in keys]
     if not wanted:
@@ -97,7 +110,7 @@ def read_many(
         raise response.error()
     read_time = response.time("read-txclock")
     try:
-        rows = _rows(response.body.decode(), read_time)
+        rows = _rows(table, wanted, response.body.decode(), read_time)
     except (*MALFORMED, IndexError) as why:
         raise Unusable(f"a peer sent an invalid list of rows: {why!r}") from None
     if len(rows) != len(wanted):
@@ -113,21 +126,23 @@ def value_text(row: str) -> str:
     return row[row.index(',"value":') + 9 : row.rindex("}")]
 
 
-def _rows(text: str, read_time: int) -> list[Row[Any]]:
-    rows: list[Row[Any]] = []
+def _rows(
+    table: TableName, keys: list[bytes], text: str, read_time: int
+) -> list[Row[Any] | Missing]:
+    rows: list[Row[Any] | Missing] = []
     at, decoder = text.index("["), json.JSONDecoder()
     while text[at] != "]":
         start = at + 1
         while text[start].isspace():
             start += 1
         row, at = decoder.raw_decode(text, start)
+        key = key_text(keys[len(rows)])
         if row is None:
-            rows.append(Row(None, 0, read_time))
-        elif row.get("encoded"):
-            rows.append(Row(blob_of(row), row["time"], read_time))
+            rows.append(Missing(key, 0, read_time))
         else:
-            raw = Blob(value_text(text[start:at]).encode(), JSON)
-            rows.append(Row(raw, row["time"], read_time))
+            is_json = not row.get("encoded")
+            raw = Blob(value_text(text[start:at]).encode(), JSON) if is_json else blob_of(row)
+            rows.append(Row(table._model, key, raw, row["time"], read_time, row.get("expires")))
         while text[at].isspace():
             at += 1
     return rows

@@ -48,11 +48,15 @@ class Query:
     pick: Pick = "latest"
     reverse: bool = False
     slices: int = 1
+    limit: int | None = None
     table_id: str | None = None
 
     def __post_init__(self) -> None:
-        whole("since", self.since)
-        whole("at", self.until or 0)
+        if self.limit is not None:
+            if type(self.limit) is not int or self.limit < 0:
+                raise Invalid("limit", f"must be a non-negative integer, but got {self.limit!r}")
+            if self.slices != 1:
+                raise Invalid("limit", "it requires slices=1, because slices have no common order")
         if self.pick not in ("latest", "between", "through"):
             raise Invalid("pick", f"must be latest, between or through, but got {self.pick!r}")
         if not 0 < whole("slices", self.slices) <= SLICES_MAX or self.slices & self.slices - 1:
@@ -113,7 +117,7 @@ def objects(lines: bytes) -> list[Any]:
 def versions(lines: bytes, query: Query) -> list[Version[Any]]:
     deletions = query.pick != "latest"
     try:
-        return [version_of(row, deletions) for row in objects(lines)]
+        return [version_of(row, deletions, query.table._model) for row in objects(lines)]
     except MALFORMED as why:
         raise Unusable(f"a peer sent an invalid row: {why!r}") from None
 
@@ -345,8 +349,8 @@ class Watcher:
                     raise Fault(f"the watch was interrupted: {row['cut']}", True)
                 else:
                     it, since = version_of(row, True), self._query.since
-                    fields = it.key, it.time, it.value, it.deleted, it.author, it.expires, it.idle
-                    self._rows.append(Change(*fields, since))
+                    fields = it.key, it.time, it._stored, self._query.table._model, it.deleted
+                    self._rows.append(Change(*fields, it.author, it.expires, it.idle, since))
         except MALFORMED as why:
             raise Fault(f"a peer sent an invalid row: {why!r}", True) from None
 

@@ -3,29 +3,38 @@
 from __future__ import annotations
 
 import json
+import re
 from binascii import a2b_base64
-from dataclasses import dataclass
-from datetime import timedelta
+from dataclasses import dataclass, field
+from datetime import datetime, timedelta, timezone
 from functools import cached_property
-from typing import Any, Generic, NamedTuple, TypeVar
+from typing import Any, Generic, Literal, NamedTuple, TypeVar
 from urllib.parse import quote_from_bytes
+from uuid import UUID
 
 from ..errors import Decode, Invalid
+from .models import Opaque, check_model, load, to_json
 
 V = TypeVar("V")
-Key = str | bytes
-Expires = str | int | timedelta | None
+Key = str | bytes | UUID
+Time = int | datetime
+Duration = str | int | timedelta
+Expires = Duration | datetime | None
 
 JSON = "application/json"
 OCTETS = "application/octet-stream"
 KEY_BYTES_MAX = 16 << 10
 VALUE_BYTES_MAX = 16 << 20
 
-to_json = json.JSONEncoder(ensure_ascii=False, allow_nan=False, separators=(",", ":")).encode
+UNKNOWN_EXPIRY = -1
+"""The expiry of a value that the client wrote but has not read. The table may set a default TTL."""
+
+_EPOCH = datetime(1970, 1, 1, tzinfo=timezone.utc)
+_UNIT_SECONDS = {"": 1, "s": 1, "m": 60, "h": 3600, "d": 86_400, "w": 604_800}
 
 
 @dataclass(frozen=True)
-class Blob:
+class Blob(Opaque):
     """A value with a media type, such as `image/png`. Plain `bytes` need no `Blob`."""
 
     data: bytes
@@ -33,7 +42,7 @@ class Blob:
 
 
 @dataclass(frozen=True)
-class Large:
+class Large(Opaque):
     """A placeholder for a value above 16 MiB in a list of rows. `download` reads its bytes."""
 
     size: int
@@ -43,42 +52,87 @@ class Large:
 class Latest(Generic[V]):
     """The newest version of a row among the cells of its group that have responded."""
 
-    def __init__(self, raw: Blob | None, origin: str | None, missing: list[str]) -> None:
-        self.exists = raw is not None
+    def __init__(self, row: Row[V] | Missing, origin: str | None, missing: list[str]) -> None:
+        self.exists: bool = row.exists
         """Distinguishes a missing row from one whose value is JSON's `null`."""
-        self.value: V | None = None if raw is None else decode(raw)
-        """Decoded JSON, `bytes` or a `Blob`."""
+        self.value: V | None = row.value
         self.origin = origin
         """`TIMESTAMP@SITE` of the write or deletion, if one is known."""
         self.missing = missing
         """The cells that have not responded. They may have a newer version."""
 
+    def __bool__(self) -> bool:
+        return self.exists
+
 
 class Row(Generic[V]):
-    """The state of a row at a timestamp. Timestamps are microseconds since the Unix epoch."""
+    """A row that exists. It is always true, even if its value is `0` or `None`.
 
-    def __init__(self, raw: Blob | Large | None, time: int, read_time: int) -> None:
+    Timestamps are microseconds since the Unix epoch.
+    """
+
+    exists: Literal[True] = True
+
+    def __init__(
+        self,
+        model: Any,
+        key: str,
+        raw: Blob | Large,
+        time: int,
+        read_time: int,
+        expires: int | None,
+    ) -> None:
+        self.key = key
         self.raw = raw
         """The value as it is stored."""
         self.time = time
-        """The timestamp of the write or deletion; 0 if none is known."""
+        """The timestamp of the write; 0 if the current transaction wrote the row."""
+        self.read_time = read_time
+        """The read timestamp. Any later write to the row gets a higher timestamp."""
+        self._model = model
+        self._expires = expires
+
+    def __bool__(self) -> Literal[True]:
+        return True
+
+    @cached_property
+    def value(self) -> V:
+        """An instance of the table's model, or else decoded JSON, `bytes`, a `Blob` or `Large`."""
+        value: V = load(self._model, self.key, decode(self.raw))
+        return value
+
+    @property
+    def expires(self) -> int | None:
+        """The expiry timestamp, or `None` without a TTL. `get` rounds it up by less than 1 s."""
+        if self._expires == UNKNOWN_EXPIRY:
+            why = "it is unknown for an uncommitted or cached write; read the row with Table.get"
+            raise Invalid("expires", why)
+        return self._expires
+
+    def __repr__(self) -> str:
+        return f"Row(key={self.key!r}, value={decode(self.raw)!r}, time={self.time})"
+
+
+class Missing:
+    """A row that does not exist. It is always false, and can be passed as `unchanged`."""
+
+    exists: Literal[False] = False
+    value: None = None
+    raw: None = None
+    expires: None = None
+
+    def __init__(self, key: str, time: int, read_time: int) -> None:
+        self.key = key
+        self.time = time
+        """The timestamp of the deletion; 0 if none is known."""
         self.read_time = read_time
         """The read timestamp. Any later write to the row gets a higher timestamp."""
 
-    @property
-    def exists(self) -> bool:
-        """Distinguishes a missing row from one whose value is JSON's `null`."""
-        return self.raw is not None
-
-    @cached_property
-    def value(self) -> V | None:
-        """Decoded JSON, `bytes`, a `Blob` or `Large`; `None` if the row has no value."""
-        value: V | None = None if self.raw is None else decode(self.raw)
-        return value
+    def __bool__(self) -> Literal[False]:
+        return False
 
     def __repr__(self) -> str:
-        value = f"value={self.value!r}" if self.exists else "exists=False"
-        return f"Row({value}, time={self.time}, read_time={self.read_time})"
+        return f"Missing(key={self.key!r}, time={self.time})"
 
 
 class State(NamedTuple):
@@ -87,6 +141,7 @@ class State(NamedTuple):
     raw: Blob | None
     time: int
     read_time: int
+    expires: int | None = UNKNOWN_EXPIRY
 
     @property
     def known_from(self) -> int:
@@ -94,14 +149,15 @@ class State(NamedTuple):
         return self.time or self.read_time
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, repr=False)
 class Version(Generic[V]):
-    """A version of a row, from a scan. `key` is `bytes` only if it is not UTF-8."""
+    """A version of a row, from a scan or a query."""
 
-    key: Key
+    key: str
+    """Bytes that are not UTF-8 appear as surrogate escapes, as in Python's file names."""
     time: int
-    value: V
-    """`None` for a deletion."""
+    _stored: Any
+    _model: Any
     deleted: bool
     """Distinguishes a deletion from a stored `null`."""
     author: str | None
@@ -109,9 +165,27 @@ class Version(Generic[V]):
     """The expiry timestamp, unless a read extends it; `None` without a TTL."""
     idle: int | None
     """The sliding TTL, in seconds."""
+    _loaded: Any = field(default=None, init=False, compare=False)
+
+    @property
+    def value(self) -> V:
+        """`None` for a deletion. Raises `Decode` if the value does not match the table's model."""
+        if self._loaded is None and not self.deleted:
+            self._loaded = load(self._model, self.key, self._stored)
+        value: V = self._loaded
+        return value
+
+    @property
+    def raw_key(self) -> bytes:
+        """The key as it is stored."""
+        return key_bytes(self.key)
+
+    def __repr__(self) -> str:
+        value = "deleted=True" if self.deleted else f"value={self._stored!r}"
+        return f"{type(self).__name__}(key={self.key!r}, {value}, time={self.time})"
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, repr=False)
 class Change(Version[V]):
     """A version of a row, from a watch."""
 
@@ -137,9 +211,12 @@ class Written:
 
 
 class TableName:
-    """The name or ID of a table."""
+    """The name or ID of a table, and the model of its values."""
 
-    def __init__(self, name: str | int) -> None:
+    def __init__(self, name: str | int, model: Any = None) -> None:
+        if model is not None:
+            check_model(model)
+        self._model = model
         self._id: int | None = None
         if isinstance(name, int) and 0 <= name < 1 << 64:
             self._id, name = name, f"0x{name:016X}"
@@ -152,18 +229,38 @@ class TableName:
         return f"Table({self.name!r})"
 
 
+class TypedTable(TableName, Generic[V]):
+    """The base of both clients' tables, which lets type checkers verify the values of a batch."""
+
+
+def row_of(table: TypedTable[V], key: Key, state: State) -> Row[V] | Missing:
+    text = key_text(key_bytes(key))
+    if state.raw is None:
+        return Missing(text, state.time, state.read_time)
+    return Row(table._model, text, state.raw, state.time, state.read_time, state.expires)
+
+
 def quote(key: bytes) -> str:
     return quote_from_bytes(key, "")
+
+
+def key_text(key: bytes) -> str:
+    return key.decode(errors="surrogateescape")
 
 
 def key_bytes(key: Key) -> bytes:
     if isinstance(key, str):
         try:
-            key = key.encode()
+            text, key = key, key.encode(errors="surrogateescape")
         except UnicodeError as why:
             raise Invalid("key", f"{why}; pass it as bytes") from None
+        # Two different strings must never name the same row.
+        if not text.isascii() and key_text(key) != text:
+            raise Invalid("key", "its surrogate escapes form valid UTF-8; pass it as bytes")
+    elif isinstance(key, UUID):
+        key = str(key).encode()
     elif not isinstance(key, bytes):
-        raise Invalid("key", f"it is of type {type(key).__name__}; pass str or bytes")
+        raise Invalid("key", f"it is of type {type(key).__name__}; pass str, bytes or UUID")
     if KEY_BYTES_MAX < len(key):
         raise Invalid("key", f"it has {len(key)} bytes; the limit is {KEY_BYTES_MAX}")
     return key
@@ -176,23 +273,53 @@ def whole(what: str, number: object, least: int = 0) -> int:
     return number
 
 
+def timestamp(what: str, time: Time) -> int:
+    """Converts to microseconds. As elsewhere in Python, a naive `datetime` is in local time."""
+    if isinstance(time, datetime):
+        if time.year < 1970:
+            raise Invalid(what, f"{time} is before 1970")
+        time = (time.astimezone(timezone.utc) - _EPOCH) // timedelta(microseconds=1)
+    return whole(what, time)
+
+
+def optional_timestamp(at: Time | None) -> int | None:
+    return None if at is None else timestamp("at", at)
+
+
+def to_datetime(time: int) -> datetime:
+    """Converts a timestamp, such as a row's `time` or `expires`, to a `datetime` in UTC."""
+    return _EPOCH + timedelta(microseconds=time)
+
+
+def seconds(duration: Duration) -> int | None:
+    """Rounds up to whole seconds. Returns `None` for anything but a plain duration like `30m`."""
+    if isinstance(duration, timedelta):
+        duration = -(-duration // timedelta(seconds=1))
+    found = re.fullmatch(r"([0-9]+)([smhdw]?)", str(duration))
+    return int(found[1]) * _UNIT_SECONDS[found[2]] if found else None
+
+
 def header_text(what: str, text: object) -> str:
     if not (isinstance(text, str) and text.strip() and text.isascii() and text.isprintable()):
         raise Invalid(what, "it must be printable ASCII text")
     return text
 
 
-def lifetime(expires: str | int | timedelta) -> str:
+def lifetime(expires: Duration | datetime) -> str:
+    if isinstance(expires, datetime):
+        return f"until {timestamp('expires', expires)}"
     if isinstance(expires, timedelta):
         expires = -(-expires // timedelta(seconds=1))
     return header_text("expires", str(expires))
 
 
-def condition(unchanged: Row[Any] | Version[Any] | int) -> int:
+def condition(unchanged: Row[Any] | Missing | Version[Any] | int) -> int:
     if isinstance(unchanged, Version):
         return unchanged.time
     # Use the read timestamp, because a replica that has purged a tombstone reports version 0.
-    return unchanged.read_time if isinstance(unchanged, Row) else whole("unchanged", unchanged)
+    if isinstance(unchanged, Row | Missing):
+        return unchanged.read_time
+    return whole("unchanged", unchanged)
 
 
 def encode(value: object) -> Blob:
@@ -207,7 +334,7 @@ def encode(value: object) -> Blob:
     else:
         try:
             raw = Blob(to_json(value).encode(), JSON)
-        except (TypeError, ValueError, RecursionError) as why:
+        except (TypeError, ValueError, OverflowError, RecursionError) as why:
             raise Invalid("value", f"it cannot be encoded as JSON: {why}") from None
     if VALUE_BYTES_MAX < len(raw.data):
         size = len(raw.data)
@@ -237,9 +364,9 @@ def blob_of(row: dict[str, Any]) -> Blob | Large:
     return Blob(a2b_base64(row["value"]["base64"]), row["value"]["contentType"])
 
 
-def version_of(row: dict[str, Any], deletions: bool) -> Version[Any]:
-    key = row["key"] if "key" in row else a2b_base64(row["keyBase64"])
+def version_of(row: dict[str, Any], deletions: bool, model: Any = None) -> Version[Any]:
+    key = row["key"] if "key" in row else key_text(a2b_base64(row["keyBase64"]))
     value = decode(blob_of(row)) if row.get("encoded") else row["value"]
     deleted = deletions and value is None and "exists" not in row
     author, expires, idle = row.get("author"), row.get("expires"), row.get("idle")
-    return Version(key, row["time"] + 0, value, deleted, author, expires, idle)
+    return Version(key, row["time"] + 0, value, model, deleted, author, expires, idle)

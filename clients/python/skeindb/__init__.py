@@ -19,6 +19,8 @@ from .core.values import (
 )
 from .errors import (
     Aborted,
+    AppFailed,
+    AppRefused,
     ChangeRefused,
     Collision,
     Contention,
@@ -26,18 +28,24 @@ from .errors import (
     Duplicate,
     Error,
     HistoryGone,
+    IndexNotReady,
     Invalid,
+    LockLost,
+    LockTimeout,
     OutcomeUnknown,
     Refused,
+    SchemaMismatch,
     Stale,
     Unavailable,
     Unusable,
     WrongCell,
 )
-from .sync import Client, Download, Matches, Part, Scan, Table, Transaction, Watch, connect
+from .sync import Client, Download, Lock, Matches, Part, Scan, Table, Transaction, Watch, connect
 
 __all__ = [
     "Aborted",
+    "AppFailed",
+    "AppRefused",
     "Batch",
     "Blob",
     "Change",
@@ -51,10 +59,14 @@ __all__ = [
     "Duplicate",
     "Error",
     "HistoryGone",
+    "IndexNotReady",
     "Invalid",
     "Key",
     "Large",
     "Latest",
+    "Lock",
+    "LockLost",
+    "LockTimeout",
     "Matches",
     "Missing",
     "OutcomeUnknown",
@@ -62,6 +74,7 @@ __all__ = [
     "Refused",
     "Row",
     "Scan",
+    "SchemaMismatch",
     "Stale",
     "Table",
     "Transaction",

@@ -10,18 +10,21 @@ import copy
 import inspect
 import os
 from abc import ABC, abstractmethod
-from collections import deque
 from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable, Iterable
-from contextlib import closing
+from contextlib import closing, suppress
+from datetime import timedelta
 from time import monotonic
-from typing import IO, TYPE_CHECKING, Any, Generic, TypeVar, cast, overload
+from typing import IO, TYPE_CHECKING, Any, Generic, TypeVar, overload
 
+from ._aio_driver import perform, shielded
 from ._opening import opening
-from .core import batch, large, requests, rows, streams
+from .core import apps, batch, large, requests, rows, schema, streams
 from .core.batch import Batch, MergeOrSteps, Op, Unchanged, op
-from .core.effects import Connect, Receive, Send, Steps
+from .core.effects import Steps
+from .core.locks import ABANDON_SECONDS, Lease
 from .core.pages import Pages, Term, index_path
 from .core.peers import IDLE_MAX, Peers
+from .core.schema import Indexes
 from .core.settings import settings
 from .core.streams import Pick, Query
 from .core.transaction import Run, Runs
@@ -30,11 +33,13 @@ from .core.values import (
     Blob,
     Change,
     Changes,
+    Duration,
     Expires,
     Key,
     Latest,
     Missing,
     Row,
+    TableName,
     Time,
     TypedTable,
     V,
@@ -45,7 +50,7 @@ from .core.values import (
     row_of,
     timestamp,
 )
-from .errors import Unavailable
+from .errors import Error, Unavailable
 from .sync import Part, _parts, _pieces
 
 if TYPE_CHECKING:
@@ -57,104 +62,19 @@ if TYPE_CHECKING:
 
     from .frames import Values
 
-__all__ = ["Client", "Download", "Matches", "Scan", "Table", "Transaction", "Watch", "connect"]
+__all__ = [
+    "Client",
+    "Download",
+    "Lock",
+    "Matches",
+    "Scan",
+    "Table",
+    "Transaction",
+    "Watch",
+    "connect",
+]
 
 T = TypeVar("T")
-
-# Reading from the connection pauses when this many chunks are buffered.
-_PIECES_MAX = 4
-
-# A forked process shares the parent's selector. Closing a transport would remove it from there.
-_INHERITED: list[asyncio.Transport] = []
-
-
-class _Connection(asyncio.Protocol):
-    transport: asyncio.Transport
-
-    def __init__(self) -> None:
-        self._loop = asyncio.get_running_loop()
-        self._process = os.getpid()
-        self._pieces: deque[bytes] = deque()
-        self._ended = False
-        self._waiter: asyncio.Future[None] | None = None
-
-    def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self.transport = cast(asyncio.Transport, transport)
-
-    def data_received(self, data: bytes) -> None:
-        self._pieces.append(data)
-        if len(self._pieces) == _PIECES_MAX:
-            self.transport.pause_reading()
-        self._wake()
-
-    def connection_lost(self, exc: Exception | None) -> None:
-        self._ended = True
-        self._wake()
-
-    def _wake(self) -> None:
-        if self._waiter and not self._waiter.done():
-            self._waiter.set_result(None)
-
-    async def receive(self, until: float) -> bytes:
-        if not self._pieces and not self._ended:
-            self._waiter = self._loop.create_future()
-            timer = self._loop.call_later(until - monotonic(), self._wake)
-            try:
-                await self._waiter
-            finally:
-                timer.cancel()
-        if not self._pieces:
-            if self._ended:
-                return b""
-            raise TimeoutError
-        if len(self._pieces) == _PIECES_MAX:
-            self.transport.resume_reading()
-        return self._pieces.popleft()
-
-    def is_idle(self) -> bool:
-        is_quiet = not self._pieces and not self.transport.is_closing()
-        return is_quiet and self._loop is asyncio.get_running_loop()
-
-    def close(self) -> None:
-        if self._process != os.getpid():
-            _INHERITED.append(self.transport)
-        elif not self._loop.is_closed():
-            self.transport.abort()
-
-
-async def _connect(to: Connect) -> _Connection:
-    opening = asyncio.get_running_loop().create_connection(
-        _Connection, to.host, to.port, ssl=to.tls
-    )
-    try:
-        return (await asyncio.wait_for(opening, to.until - monotonic()))[1]
-    except asyncio.TimeoutError:
-        raise TimeoutError from None
-
-
-async def _perform(steps: Steps[T]) -> T:
-    result: object
-    try:
-        effect = next(steps)
-        while True:
-            try:
-                result = None
-                if isinstance(effect, Receive):
-                    result = await effect.link.receive(effect.until)
-                elif isinstance(effect, Send):
-                    effect.link.transport.write(effect.data)
-                elif isinstance(effect, Connect):
-                    result = await _connect(effect)
-                else:
-                    await asyncio.sleep(effect.seconds)
-            except OSError as why:
-                result = why
-            effect = steps.throw(result) if isinstance(result, OSError) else steps.send(result)
-    except StopIteration as end:
-        value: T = end.value
-        return value
-    finally:
-        steps.close()
 
 
 async def connect(
@@ -166,10 +86,13 @@ async def connect(
     timeout: float = 20,
     attempt_timeout: float = 7,
     cache_bytes: int = 0,
+    admin_url: str | None = None,
 ) -> Client:
     """Connects to a cell. `skeindb.connect` describes the arguments."""
-    peers = Peers(settings(contacts, token, ca, cell, timeout, attempt_timeout, cache_bytes))
-    await _perform(requests.hello(peers, monotonic() + timeout))
+    peers = Peers(
+        settings(contacts, token, ca, cell, timeout, attempt_timeout, cache_bytes, admin_url)
+    )
+    await perform(requests.hello(peers, monotonic() + timeout))
     return Client(peers)
 
 
@@ -211,7 +134,7 @@ class Client:
         except asyncio.TimeoutError:
             raise Unavailable("this client has too many requests in progress") from None
         try:
-            return await _perform(steps)
+            return await perform(steps)
         finally:
             turns.release()
 
@@ -231,6 +154,71 @@ class Client:
         `model` is the type of the values: a dataclass, a pydantic model, or a type such as `int`.
         """
         return Table(self, name, model)
+
+    @overload
+    async def create_table(
+        self,
+        name: str,
+        *,
+        model: type[V],
+        indexes: Indexes = (),
+        unique: Indexes = (),
+        ttl: Duration | None = None,
+        retain: Duration | None = None,
+        exist_ok: bool = False,
+    ) -> Table[V]: ...
+    @overload
+    async def create_table(
+        self,
+        name: str,
+        *,
+        indexes: Indexes = (),
+        unique: Indexes = (),
+        ttl: Duration | None = None,
+        retain: Duration | None = None,
+        exist_ok: bool = False,
+    ) -> Table[Any]: ...
+    async def create_table(
+        self,
+        name: str,
+        *,
+        model: Any = None,
+        indexes: Indexes = (),
+        unique: Indexes = (),
+        ttl: Duration | None = None,
+        retain: Duration | None = None,
+        exist_ok: bool = False,
+    ) -> Table[Any]:
+        """Creates a table, and returns it once its indexes can be queried.
+
+        `indexes` and `unique` list field names, or map index names to JSON Pointers. `ttl` is the
+        default TTL, and `retain` is the retention period of the history. With `exist_ok`, an
+        existing table must have all the given settings, or the call raises `SchemaMismatch`.
+        """
+        table: Table[Any] = Table(self, name, model)
+        wanted = schema.table_settings(indexes, unique, ttl, retain)
+        await self._do(schema.create_table, table, wanted, exist_ok)
+        return table
+
+    async def drop_table(self, name: str | int) -> None:
+        """Drops a table. `skein table restore` can undo this within the retention period."""
+        await self._do(schema.drop_table, TableName(name))
+
+    async def call(
+        self,
+        app: str,
+        handler: str,
+        argument: object = None,
+        *,
+        key: Key | None = None,
+        id: str | UUID | None = None,
+    ) -> Any:
+        """Calls an app's handler, and returns its reply, or raises `AppRefused` or `AppFailed`.
+
+        Calls with the same `key` run one at a time. Repeating a call with the same `id` and `key`
+        returns the original reply.
+        """
+        return await self._do(apps.call, app, handler, argument, key, id)
 
     async def commit(self, batch: Batch, *, id: str | UUID | None = None) -> Written:
         """Commits a batch atomically. Passing your own `id` makes the call idempotent."""
@@ -262,7 +250,7 @@ class Client:
             try:
                 result = await function(Transaction(self, run))
             except Exception:
-                if not await _perform(runs.excuses(run)):
+                if not await perform(runs.excuses(run)):
                     raise
             else:
                 if await self._in_turn(runs.ends(run), run.deadline):
@@ -296,6 +284,10 @@ class Transaction:
 
     def delete(self, table: Table[Any], key: Key) -> None:
         self._run.write(table, key, "delete")
+
+    async def hold(self, lock: Lock) -> None:
+        """Makes the transaction raise `LockLost` unless the lock is still held at the commit."""
+        lock._lease.check(self._run, await self.get(lock._table, lock._lease.key))
 
 
 class Table(TypedTable[V]):
@@ -406,6 +398,39 @@ class Table(TypedTable[V]):
         exists = await self._client._in_turn(ranges.begin(at), self._client._deadline())
         return Download(self._client, ranges) if exists else None
 
+    async def create_index(
+        self, name: str, pointer: str | None = None, *, unique: bool = False
+    ) -> None:
+        """Creates an index on a JSON Pointer, by default `/name`, unless the same index exists.
+
+        Returns once the index can be queried. Raises `IndexNotReady` after the timeout, or if rows
+        such as duplicates block the build.
+        """
+        await self._client._do(schema.create_index, self, name, pointer, unique)
+
+    async def drop_index(self, name: str) -> None:
+        """Drops an index. The rows are unchanged."""
+        await self._client._do(schema.drop_index, self, name)
+
+    @opening
+    async def lock(
+        self, key: Key, *, ttl: Duration, timeout: float | timedelta | None = None
+    ) -> Lock:
+        """Acquires a lock that is stored in the row `key`, and expires after `ttl`.
+
+        Waits up to `timeout` seconds (default: the client's timeout), then raises `LockTimeout`.
+        """
+        client = self._client
+        lease = Lease(self, key, ttl, client._timeout if timeout is None else timeout)
+        try:
+            while not await client._do(lease.try_acquire):
+                await asyncio.sleep(lease.pause())
+        except BaseException:
+            with suppress(Error):
+                await shielded(client.within(ABANDON_SECONDS)._do(lease.release))
+            raise
+        return Lock(self, lease)
+
     def query(
         self,
         index: str,
@@ -513,6 +538,42 @@ class Download:
         raise StopAsyncIteration
 
 
+class Lock:
+    """An acquired lock, which `async with` releases. It is not renewed automatically."""
+
+    def __init__(self, table: Table[Any], lease: Lease) -> None:
+        self.token: int = lease.token
+        """The fencing token. Every later holder has a greater token."""
+        self._table = table
+        self._lease = lease
+        self._mutex = asyncio.Lock()
+
+    async def __aenter__(self) -> Lock:
+        return self
+
+    async def __aexit__(self, failure: object, *_: object) -> None:
+        try:
+            await shielded(self.release())
+        except Error:
+            if failure is None:
+                raise
+
+    @property
+    def version(self) -> int:
+        """The version of the lock's row, for `Batch.hold`. It changes with each renewal."""
+        return self._lease.version
+
+    async def renew(self) -> None:
+        """Restarts the TTL, or raises `LockLost`."""
+        async with self._mutex:
+            await self._table._client._do(self._lease.renew)
+
+    async def release(self) -> None:
+        """Releases the lock, or raises `LockLost`. Releasing it again has no effect."""
+        async with self._mutex:
+            await self._table._client._do(self._lease.release)
+
+
 class _Rows(ABC, Generic[V]):
     """Rows that can be iterated over, or converted to a data frame."""
 
@@ -593,7 +654,7 @@ class Scan(_Rows[V]):
         client = self._client
         slices = streams.Slices(client._peers, self._query, self._slices, client._timeout)
         with closing(slices):
-            while lines := await _perform(slices.read(bytes_min)):
+            while lines := await perform(slices.read(bytes_min)):
                 yield lines
 
     def parts(self) -> list[Part[V]]:
@@ -621,9 +682,9 @@ class Watch(Generic[V]):
         return self
 
     async def __anext__(self) -> Change[V | None]:
-        return await _perform(self._watcher.change())
+        return await perform(self._watcher.change())
 
     async def batches(self) -> AsyncIterator[Changes[V | None]]:
         """Yields batches of whole transactions, or an empty batch about once a second if idle."""
         while True:
-            yield await _perform(self._watcher.batch())
+            yield await perform(self._watcher.batch())

@@ -1,4 +1,4 @@
-"""Errors. A write may have committed after `OutcomeUnknown`, but not after any other error."""
+"""Errors. Unless its description says otherwise, an error means that nothing was written."""
 
 from __future__ import annotations
 
@@ -14,12 +14,18 @@ class Error(Exception):
 
 
 class OutcomeUnknown(Error):
-    """The write may have committed, or may yet commit. Check with `Client.outcome(id)`."""
+    """The write may have committed, or may yet commit. Check with `Client.outcome(id)`.
 
-    def __init__(self, id: str, last: str) -> None:
-        super().__init__(
-            f"the outcome of transaction {id} is unknown (check it with outcome(id)): {last}"
-        )
+    For an app call, repeat the call with this `id` instead. A schema change has an empty `id`.
+    """
+
+    def __init__(
+        self, id: str, last: str, what: str = "", advice: str = "check it with outcome(id)"
+    ) -> None:
+        what = what or f"transaction {id}"
+        super().__init__(f"the outcome of {what} is unknown ({advice}): {last}")
+        self.last = last
+        """Why the last attempt failed."""
         self.id = id
 
 
@@ -75,6 +81,54 @@ class HistoryGone(Refused):
     """The timestamp is beyond the table's retention. `oldest` is the oldest readable one."""
 
     oldest: int | None = None
+
+
+class AppRefused(Refused):
+    """The handler rejected the call with `status` and `detail`, or violated a unique `index`."""
+
+
+class AppFailed(Refused):
+    """The handler failed. If `kind` is `run-failed`, the run's earlier writes remain committed."""
+
+
+class SchemaMismatch(Error):
+    """The table or index already exists with different settings. Nothing was changed."""
+
+    def __init__(self, table: str, differences: dict[str, tuple[str | None, str]]) -> None:
+        listed = "; ".join(
+            f"{name} is {found or 'not set'}, but {wanted} was requested"
+            for name, (found, wanted) in differences.items()
+        )
+        super().__init__(f"table {table} has different settings, and was not changed: {listed}")
+        self.table = table
+        self.differences = differences
+        """The existing and the requested value of each setting that differs."""
+
+
+class IndexNotReady(Error):
+    """The index exists, but cannot be queried yet. The cell keeps trying to build it."""
+
+    def __init__(self, index: str, state: str) -> None:
+        super().__init__(f"index {index} {state}; call create_index to wait again, or drop_index")
+        self.index = index
+        self.blocked = state.startswith("is blocked")
+        """Whether rows, such as duplicates, must be changed before the build can finish."""
+
+
+class LockTimeout(Error):
+    """The lock had another holder until the timeout."""
+
+    def __init__(self, key: str) -> None:
+        super().__init__(f"lock {key!r} has another holder; try again later")
+        self.key = key
+
+
+class LockLost(Error):
+    """The lock has expired or was released, and may have another holder."""
+
+    def __init__(self, key: str) -> None:
+        super().__init__(f"lock {key!r} is no longer held; stop the work that it protects")
+        self.key = key
 
 
 class Aborted(Error):

@@ -9,16 +9,19 @@ import socket
 import threading
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import dataclass, replace
+from datetime import timedelta
 from time import monotonic, sleep
 from typing import IO, TYPE_CHECKING, Any, Generic, TypeVar, overload
 
-from .core import batch, large, requests, rows, streams
+from .core import apps, batch, large, requests, rows, schema, streams
 from .core.batch import Batch, MergeOrSteps, Op, Unchanged, op
 from .core.effects import Connect, Receive, Send, Steps
+from .core.locks import ABANDON_SECONDS, Lease
 from .core.pages import Pages, Term, index_path
 from .core.peers import Peers
+from .core.schema import Indexes
 from .core.settings import Settings, settings
 from .core.streams import Pick, Query
 from .core.transaction import Run, Runs
@@ -27,6 +30,7 @@ from .core.values import (
     Blob,
     Change,
     Changes,
+    Duration,
     Expires,
     Key,
     Latest,
@@ -43,6 +47,7 @@ from .core.values import (
     row_of,
     timestamp,
 )
+from .errors import Error
 
 if TYPE_CHECKING:
     from uuid import UUID
@@ -129,6 +134,7 @@ def connect(
     timeout: float = 20,
     attempt_timeout: float = 7,
     cache_bytes: int = 0,
+    admin_url: str | None = None,
 ) -> Client:
     """Connects to a cell.
 
@@ -141,8 +147,11 @@ def connect(
         timeout: Seconds for a call, including all retries.
         attempt_timeout: Seconds to wait for one peer; more than its `--request-timeout`.
         cache_bytes: The size of the row cache.
+        admin_url: The address of an admin port, for schema changes; by default it is discovered.
     """
-    peers = Peers(settings(contacts, token, ca, cell, timeout, attempt_timeout, cache_bytes))
+    peers = Peers(
+        settings(contacts, token, ca, cell, timeout, attempt_timeout, cache_bytes, admin_url)
+    )
     _perform(requests.hello(peers, monotonic() + timeout))
     return Client(peers)
 
@@ -186,6 +195,71 @@ class Client:
         `model` is the type of the values: a dataclass, a pydantic model, or a type such as `int`.
         """
         return Table(self, name, model)
+
+    @overload
+    def create_table(
+        self,
+        name: str,
+        *,
+        model: type[V],
+        indexes: Indexes = (),
+        unique: Indexes = (),
+        ttl: Duration | None = None,
+        retain: Duration | None = None,
+        exist_ok: bool = False,
+    ) -> Table[V]: ...
+    @overload
+    def create_table(
+        self,
+        name: str,
+        *,
+        indexes: Indexes = (),
+        unique: Indexes = (),
+        ttl: Duration | None = None,
+        retain: Duration | None = None,
+        exist_ok: bool = False,
+    ) -> Table[Any]: ...
+    def create_table(
+        self,
+        name: str,
+        *,
+        model: Any = None,
+        indexes: Indexes = (),
+        unique: Indexes = (),
+        ttl: Duration | None = None,
+        retain: Duration | None = None,
+        exist_ok: bool = False,
+    ) -> Table[Any]:
+        """Creates a table, and returns it once its indexes can be queried.
+
+        `indexes` and `unique` list field names, or map index names to JSON Pointers. `ttl` is the
+        default TTL, and `retain` is the retention period of the history. With `exist_ok`, an
+        existing table must have all the given settings, or the call raises `SchemaMismatch`.
+        """
+        table: Table[Any] = Table(self, name, model)
+        wanted = schema.table_settings(indexes, unique, ttl, retain)
+        self._do(schema.create_table, table, wanted, exist_ok)
+        return table
+
+    def drop_table(self, name: str | int) -> None:
+        """Drops a table. `skein table restore` can undo this within the retention period."""
+        self._do(schema.drop_table, TableName(name))
+
+    def call(
+        self,
+        app: str,
+        handler: str,
+        argument: object = None,
+        *,
+        key: Key | None = None,
+        id: str | UUID | None = None,
+    ) -> Any:
+        """Calls an app's handler, and returns its reply, or raises `AppRefused` or `AppFailed`.
+
+        Calls with the same `key` run one at a time. Repeating a call with the same `id` and `key`
+        returns the original reply.
+        """
+        return self._do(apps.call, app, handler, argument, key, id)
 
     def commit(self, batch: Batch, *, id: str | UUID | None = None) -> Written:
         """Commits a batch atomically. Passing your own `id` makes the call idempotent."""
@@ -242,6 +316,10 @@ class Transaction:
 
     def delete(self, table: Table[Any], key: Key) -> None:
         self._run.write(table, key, "delete")
+
+    def hold(self, lock: Lock) -> None:
+        """Makes the transaction raise `LockLost` unless the lock is still held at the commit."""
+        lock._lease.check(self._run, self.get(lock._table, lock._lease.key))
 
 
 class Table(TypedTable[V]):
@@ -347,6 +425,34 @@ class Table(TypedTable[V]):
         ranges = large.Ranges(self._client._peers, self, key, self._client._timeout)
         return Download(ranges) if _perform(ranges.begin(at)) else None
 
+    def create_index(self, name: str, pointer: str | None = None, *, unique: bool = False) -> None:
+        """Creates an index on a JSON Pointer, by default `/name`, unless the same index exists.
+
+        Returns once the index can be queried. Raises `IndexNotReady` after the timeout, or if rows
+        such as duplicates block the build.
+        """
+        self._client._do(schema.create_index, self, name, pointer, unique)
+
+    def drop_index(self, name: str) -> None:
+        """Drops an index. The rows are unchanged."""
+        self._client._do(schema.drop_index, self, name)
+
+    def lock(self, key: Key, *, ttl: Duration, timeout: float | timedelta | None = None) -> Lock:
+        """Acquires a lock that is stored in the row `key`, and expires after `ttl`.
+
+        Waits up to `timeout` seconds (default: the client's timeout), then raises `LockTimeout`.
+        """
+        client = self._client
+        lease = Lease(self, key, ttl, client._timeout if timeout is None else timeout)
+        try:
+            while not client._do(lease.try_acquire):
+                sleep(lease.pause())
+        except BaseException:
+            with suppress(Error):
+                client.within(ABANDON_SECONDS)._do(lease.release)
+            raise
+        return Lock(self, lease)
+
     def query(
         self,
         index: str,
@@ -447,6 +553,42 @@ class Download(io.BufferedReader):
         self.content_type: str = ranges.content_type
         self.time: int = ranges.time
         """The timestamp of the version."""
+
+
+class Lock:
+    """An acquired lock, which `with` releases. It is not renewed automatically."""
+
+    def __init__(self, table: Table[Any], lease: Lease) -> None:
+        self.token: int = lease.token
+        """The fencing token. Every later holder has a greater token."""
+        self._table = table
+        self._lease = lease
+        self._mutex = threading.Lock()
+
+    def __enter__(self) -> Lock:
+        return self
+
+    def __exit__(self, failure: object, *_: object) -> None:
+        try:
+            self.release()
+        except Error:
+            if failure is None:
+                raise
+
+    @property
+    def version(self) -> int:
+        """The version of the lock's row, for `Batch.hold`. It changes with each renewal."""
+        return self._lease.version
+
+    def renew(self) -> None:
+        """Restarts the TTL, or raises `LockLost`."""
+        with self._mutex:
+            self._table._client._do(self._lease.renew)
+
+    def release(self) -> None:
+        """Releases the lock, or raises `LockLost`. Releasing it again has no effect."""
+        with self._mutex:
+            self._table._client._do(self._lease.release)
 
 
 class _Rows(ABC, Generic[V]):

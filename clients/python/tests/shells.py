@@ -53,6 +53,19 @@ def in_both(test):
     return pytest.mark.parametrize("connect", shells, ids=["sync", "aio"])(run)
 
 
+def lose_first(method, meanwhile=lambda: None):
+    """A `cut` that loses the first response to a method, and notes that in its `lost` list."""
+
+    def cut(request, _):
+        if request.startswith(method) and not cut.lost:
+            cut.lost.append(request)
+            meanwhile()
+            return 0
+
+    cut.lost = []
+    return cut
+
+
 class Proxy:
     """`cut(request, data)` may return a number of bytes after which the connection breaks."""
 

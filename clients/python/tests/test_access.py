@@ -56,7 +56,7 @@ async def test_tls_needs_the_cells_ca_and_the_right_name(connect, start, tmp_pat
     monkeypatch.setenv("SKEIN_CA", str(tmp_path / "ca.pem"))
     with pytest.raises(skeindb.Unavailable, match="mismatch"):
         await connect(f"https://{peer.http.replace('127.0.0.1', 'localhost')}", timeout=1)
-    table = (await connect(f"https://{peer.http}")).table(1)
+    table = await done((await connect(f"https://{peer.http}")).create_table("secure"))
     await done(table.put("a", "x" * 300_000))
     assert [(len(it.value), it.author) for it in await listed(table.scan())] == [(300_000, "web")]
 
@@ -67,6 +67,8 @@ async def test_no_row_goes_to_another_cell_at_the_same_address(connect, start):
     proxy = Proxy(first.http, lambda *_: None)
     db = await connect(proxy.http)
     await done(db.table(1).put("a", 1))
+    with pytest.raises(skeindb.WrongCell):
+        await done((await connect(first.http, admin_url=second.admin)).create_table("astray"))
     db.close()
     proxy.target = second.http
     with pytest.raises(skeindb.WrongCell):
@@ -76,6 +78,6 @@ async def test_no_row_goes_to_another_cell_at_the_same_address(connect, start):
 
 def test_the_admin_port_serves_as_a_contact_too(solo):
     with skeindb.connect(solo.admin) as db:
-        table = db.table(0x7AD)
+        table = db.create_table("through_admin")
         table.put("a", 1)
         assert table.get("a").value == 1

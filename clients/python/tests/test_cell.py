@@ -18,7 +18,7 @@ SHELLS = [skeindb.connect, skeindb.aio.connect]
 
 
 def test_requests_go_to_the_leader_of_their_row(three, monkeypatch):
-    three[0].create_table("routed")
+    skeindb.connect(three[0].http, timeout=60).create_table("routed")
     fetch, asked = Peers.fetch, {}
 
     def spy(self, address, call, until):

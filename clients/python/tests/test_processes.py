@@ -77,7 +77,7 @@ def test_both_shells_have_the_same_methods():
             for name, it in parameters.items()
         }
 
-    for name in "Client", "Table", "Transaction", "Matches", "Scan", "Watch":
+    for name in "Client", "Table", "Transaction", "Lock", "Matches", "Scan", "Watch":
         assert methods(getattr(skeindb, name)) == methods(getattr(skeindb.aio, name))
 
 

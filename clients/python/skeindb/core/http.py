@@ -8,6 +8,8 @@ from typing import Any, NamedTuple
 
 from ..errors import (
     Aborted,
+    AppFailed,
+    AppRefused,
     ChangeRefused,
     Collision,
     Duplicate,
@@ -27,6 +29,9 @@ RESPONSE_BYTES_MAX = 256 << 20
 RETRY_AFTER_MAX = 5
 
 _REFUSALS = {
+    "app-refused": AppRefused,
+    "app-failed": AppFailed,
+    "run-failed": AppFailed,
     "collision": Collision,
     "duplicate": Duplicate,
     "change-refused": ChangeRefused,
@@ -99,6 +104,15 @@ class HttpResponse(NamedTuple):
         if refusal.kind == "transaction-aborted" and write is not None:
             return Aborted(write)
         return refusal
+
+    def app_verdict(self) -> Verdict:
+        """Classifies the response to an app call, whose handler may choose any 4xx status."""
+        kind = self.refusal().kind if 400 <= self.status else ""
+        is_running = kind == "outcome-unknown" and "location" in self.headers
+        if is_running or kind in ("app-refused", "run-failed"):
+            return Verdict.SETTLED
+        # A failure is not recorded, so an earlier attempt may still succeed.
+        return Verdict.FINAL if kind == "app-failed" else self.verdict()
 
     def verdict(self) -> Verdict:
         status = self.status

@@ -178,11 +178,14 @@ class Peers:
         id = f"{self.name}-{next(self._numbers)}"
         return call.message(f"host: {address}\r\nx-request-id: {id}\r\n{self._headers}")
 
-    def _open(self, address: str, until: float) -> Steps[Link]:
+    def connect(self, address: str, until: float) -> Connect:
         host, _, port = address.rpartition(":")
         connected = min(until, monotonic() + CONNECT_SECONDS)
+        return Connect(host.strip("[]"), int(port), self._tls, connected)
+
+    def _open(self, address: str, until: float) -> Steps[Link]:
         try:
-            link: Link = yield Connect(host.strip("[]"), int(port), self._tls, connected)
+            link: Link = yield self.connect(address, until)
             try:
                 yield Send(link, self._message(address, _FLOCK), until)
                 reader = Reader(link)

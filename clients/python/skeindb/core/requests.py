@@ -39,10 +39,12 @@ def run(
     deadline: float,
     id: str | None = None,
     ambiguous: bool = False,
+    is_app: bool = False,
 ) -> Steps[HttpResponse]:
     """Sends a request until there is a final response, and returns it whatever its status.
 
     `row` is the hash of a row. `id` marks a write, and `ambiguous` one that may have been sent.
+    `is_app` marks an app call, whose outcome `/tx-status` does not know.
     """
     begun, tried, last, backoff = monotonic(), 0, "timed out", Backoff()
 
@@ -72,7 +74,7 @@ def run(
                 refusal, hope = fault.refusal or refusal, hope or not fault.refusal
             else:
                 peers.saw(response)
-                verdict = response.verdict()
+                verdict = response.app_verdict() if is_app else response.verdict()
                 if verdict is Verdict.SETTLED:
                     return response
                 if verdict is Verdict.FINAL and (id is None or not ambiguous):
@@ -80,6 +82,8 @@ def run(
                 last, hope = f"{address}: {response.refusal()}", True
                 if verdict is Verdict.FINAL:
                     assert id is not None
+                    if is_app:
+                        raise give_up()
                     if settled := (yield from _settle(peers, id, response, row, deadline)):
                         return settled
                     raise give_up()
@@ -132,12 +136,22 @@ def written(response: HttpResponse, id: str) -> Written:
 
 
 def write(
-    peers: Peers, call: Call, row: int | None, deadline: float, given: str | None = None
+    peers: Peers,
+    call: Call,
+    row: int | None,
+    deadline: float,
+    given: str | None = None,
+    ids: list[str] | None = None,
 ) -> Steps[tuple[Written, bytes]]:
-    """Writes at most once. Also returns the body of the response."""
+    """Writes at most once. Also returns the body of the response.
+
+    Each ID is appended to `ids` before it is sent, so an interrupted caller can check the outcome.
+    """
     backoff = Backoff()
     while True:
         id = new_id(row) if given is None else given
+        if ids is not None:
+            ids.append(id)
         named = Call(call.method, call.path, f"{call.headers}transaction-id: {id}\r\n", call.body)
         response = yield from run(peers, named, row, deadline, id, ambiguous=given is not None)
         if 200 <= response.status < 300:

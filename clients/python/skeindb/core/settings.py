@@ -37,6 +37,7 @@ class Settings:
     timeout: float
     attempt_timeout: float
     cache_bytes: int
+    admin: str | None
 
     def tls(self) -> SSLContext | None:
         if not self.is_tls:
@@ -60,6 +61,7 @@ def settings(
     timeout: float,
     attempt_timeout: float,
     cache_bytes: int,
+    admin_url: str | None,
 ) -> Settings:
     addresses = []
     for text in contacts.split(",") if isinstance(contacts, str) else contacts:
@@ -71,6 +73,11 @@ def settings(
         raise Invalid("contacts", "the address of at least one peer is required")
     if len({is_tls for _, is_tls in addresses}) != 1:
         raise Invalid("contacts", "some start with https:// and others do not; use one form")
+    admin = None if admin_url is None else parse_address(admin_url)
+    if admin_url is not None and admin is None:
+        raise Invalid("admin_url", f"{admin_url!r} is not an address such as localhost:9990")
+    if admin and admin[1] != addresses[0][1]:
+        raise Invalid("admin_url", "it must start with https:// if and only if the contacts do")
     for what, seconds in ("timeout", timeout), ("attempt_timeout", attempt_timeout):
         if not 0 < seconds:
             raise Invalid(what, "it must be greater than zero")
@@ -85,4 +92,5 @@ def settings(
         timeout=timeout,
         attempt_timeout=min(attempt_timeout, 86_400),
         cache_bytes=cache_bytes,
+        admin=admin[0] if admin else None,
     )

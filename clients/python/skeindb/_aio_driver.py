@@ -1,0 +1,120 @@
+"""Performs the core's I/O effects on an asyncio event loop."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections import deque
+from collections.abc import Awaitable
+from time import monotonic
+from typing import TypeVar, cast
+
+from .core.effects import Connect, Receive, Send, Steps
+
+T = TypeVar("T")
+
+# The event loop keeps only weak references to tasks.
+_SHIELDED: set[asyncio.Future[None]] = set()
+
+# Reading from the connection pauses when this many chunks are buffered.
+_PIECES_MAX = 4
+
+# A forked process shares the parent's selector. Closing a transport would remove it from there.
+_INHERITED: list[asyncio.Transport] = []
+
+
+class _Connection(asyncio.Protocol):
+    transport: asyncio.Transport
+
+    def __init__(self) -> None:
+        self._loop = asyncio.get_running_loop()
+        self._process = os.getpid()
+        self._pieces: deque[bytes] = deque()
+        self._ended = False
+        self._waiter: asyncio.Future[None] | None = None
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self.transport = cast(asyncio.Transport, transport)
+
+    def data_received(self, data: bytes) -> None:
+        self._pieces.append(data)
+        if len(self._pieces) == _PIECES_MAX:
+            self.transport.pause_reading()
+        self._wake()
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self._ended = True
+        self._wake()
+
+    def _wake(self) -> None:
+        if self._waiter and not self._waiter.done():
+            self._waiter.set_result(None)
+
+    async def receive(self, until: float) -> bytes:
+        if not self._pieces and not self._ended:
+            self._waiter = self._loop.create_future()
+            timer = self._loop.call_later(until - monotonic(), self._wake)
+            try:
+                await self._waiter
+            finally:
+                timer.cancel()
+        if not self._pieces:
+            if self._ended:
+                return b""
+            raise TimeoutError
+        if len(self._pieces) == _PIECES_MAX:
+            self.transport.resume_reading()
+        return self._pieces.popleft()
+
+    def is_idle(self) -> bool:
+        is_quiet = not self._pieces and not self.transport.is_closing()
+        return is_quiet and self._loop is asyncio.get_running_loop()
+
+    def close(self) -> None:
+        if self._process != os.getpid():
+            _INHERITED.append(self.transport)
+        elif not self._loop.is_closed():
+            self.transport.abort()
+
+
+async def _connect(to: Connect) -> _Connection:
+    opening = asyncio.get_running_loop().create_connection(
+        _Connection, to.host, to.port, ssl=to.tls
+    )
+    try:
+        return (await asyncio.wait_for(opening, to.until - monotonic()))[1]
+    except asyncio.TimeoutError:
+        raise TimeoutError from None
+
+
+async def perform(steps: Steps[T]) -> T:
+    result: object
+    try:
+        effect = next(steps)
+        while True:
+            try:
+                result = None
+                if isinstance(effect, Receive):
+                    result = await effect.link.receive(effect.until)
+                elif isinstance(effect, Send):
+                    effect.link.transport.write(effect.data)
+                elif isinstance(effect, Connect):
+                    result = await _connect(effect)
+                else:
+                    await asyncio.sleep(effect.seconds)
+            except OSError as why:
+                result = why
+            effect = steps.throw(result) if isinstance(result, OSError) else steps.send(result)
+    except StopIteration as end:
+        value: T = end.value
+        return value
+    finally:
+        steps.close()
+
+
+async def shielded(cleanup: Awaitable[None]) -> None:
+    """Lets a clean-up finish even if the caller is cancelled again, as AnyIO does repeatedly."""
+    task = asyncio.ensure_future(cleanup)
+    _SHIELDED.add(task)
+    task.add_done_callback(_SHIELDED.discard)
+    await asyncio.shield(task)

@@ -42,7 +42,7 @@ if [ "$mode" = --versions ]; then
         "$work/$version/bin/python" -m pip install -q --root-user-action ignore --no-index "$wheel"
         uv pip install --python "$work/$version" pytest==9.0.2 pytest-xdist==3.8.0
         SKEIN_BANK_SECONDS=${SKEIN_BANK_SECONDS:-5} \
-            "$work/$version/bin/pytest" "${options[@]}" -n 2 --dist loadfile "$@"
+            "$work/$version/bin/pytest" "${options[@]}" -n 2 --dist loadfile tests "$@"
     done
     exit
 fi
@@ -60,8 +60,9 @@ case $mode in
     python tests/measure.py
     ;;
 *)
-    ruff format --no-cache --check
-    ruff check --no-cache
+    shop=../../examples/shop-fastapi
+    ruff format --no-cache --config pyproject.toml --check . "$shop"
+    ruff check --no-cache --config pyproject.toml . "$shop"
     mypy --cache-dir "$work/mypy"
     pytest "${options[@]}" -n 3 --dist loadfile --ignore tests/test_heavy.py "$@"
     ;;

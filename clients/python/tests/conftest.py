@@ -2,12 +2,13 @@ import itertools
 import os
 
 import pytest
-from cell import Peer, eventually, spread
+from cell import SKEIN, Peer, eventually, spread
 
 import skeindb
 
 for name in "SKEIN_TOKEN", "SKEIN_CA":
     os.environ.pop(name, None)
+os.environ["SKEIN"] = SKEIN
 
 _tables = itertools.count(0x100)
 

@@ -1,0 +1,84 @@
+"""A temporary server for tests. `skeindb.pytest_plugin` provides it as a fixture."""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import subprocess
+import sysconfig
+import tempfile
+from contextlib import ExitStack
+from pathlib import Path
+from time import monotonic, sleep
+
+from .errors import Invalid, Unavailable
+
+# The pipe closes when the test process ends, even if it was killed.
+_WATCHDOG = 'read -r _; kill -9 "$1"; rm -rf "$2" || { sleep 1; rm -rf "$2"; }'
+
+
+def _find_binary() -> str:
+    if given := os.environ.get("SKEIN"):
+        if found := shutil.which(given):
+            return found
+        raise Invalid("SKEIN", f"{given} is not an executable file")
+    # The skeindb-server package installs here, even if the environment is not activated.
+    if found := shutil.which("skein", path=sysconfig.get_path("scripts")) or shutil.which("skein"):
+        return found
+    raise Invalid("SKEIN", "set it to the server binary, install skeindb-server, or extend PATH")
+
+
+class Server:
+    """Starts an empty single-peer cell on free loopback ports. Use it in a `with` statement.
+
+    `flags` are passed to `skein serve`. `timeout` is the number of seconds to wait for the start.
+    """
+
+    def __init__(self, *flags: str, timeout: float = 60) -> None:
+        self.binary = _find_binary()
+        """The path of the `skein` command: from `SKEIN`, the skeindb-server package, or `PATH`."""
+        with ExitStack() as cleanup:
+            folder = Path(cleanup.enter_context(tempfile.TemporaryDirectory(prefix="skein-")))
+            ready, log = folder / "ready.json", folder / "log"
+            command = [self.binary, "serve", "--solo", "--init", "--ready-file", str(ready)]
+            command += ["--http-addr", "127.0.0.1:0", "--admin-addr", "127.0.0.1:0", *flags]
+            # Settings for a real server, such as its backup target, must not apply to this one.
+            env = {name: it for name, it in os.environ.items() if not name.startswith("SKEIN_")}
+            with log.open("wb") as output:
+                server = subprocess.Popen(
+                    [*command, folder / "data"],
+                    env=env,
+                    stdin=subprocess.DEVNULL,
+                    stdout=output,
+                    stderr=output,
+                )
+            cleanup.callback(cleanup.enter_context(server).kill)
+            watchdog = subprocess.Popen(
+                ["/bin/sh", "-c", _WATCHDOG, "sh", str(server.pid), folder],
+                env={"PATH": os.defpath},
+                stdin=subprocess.PIPE,
+                stderr=subprocess.DEVNULL,
+                start_new_session=True,
+            )
+            cleanup.callback(cleanup.enter_context(watchdog).kill)
+            deadline = monotonic() + timeout
+            while not ready.exists():
+                if server.poll() is not None or deadline < monotonic():
+                    raise Unavailable(f"the test server did not start; its log:\n{log.read_text()}")
+                sleep(0.005)
+            addresses = json.loads(ready.read_text())
+            self.url = f"http://{addresses['http']}"
+            """The URL of the data port, for `connect` and the command line's `--url`."""
+            self.admin_url = f"http://{addresses['admin']}"
+            self._cleanup = cleanup.pop_all()
+
+    def __enter__(self) -> Server:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def close(self) -> None:
+        """Stops the server, and deletes its data."""
+        self._cleanup.close()

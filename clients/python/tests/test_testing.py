@@ -1,0 +1,59 @@
+"""The temporary server and its fixtures."""
+
+import os
+import socket
+import subprocess
+import sys
+import sysconfig
+import tempfile
+
+import pytest
+from cell import SKEIN, eventually
+
+import skeindb
+from skeindb.testing import Server
+
+
+def assert_gone(url, folder):
+    with socket.socket() as probe:
+        assert probe.connect_ex(("127.0.0.1", int(url.rpartition(":")[2]))) != 0
+    assert not list(folder.iterdir())
+
+
+@pytest.mark.parametrize("repetition", range(2))
+def test_each_test_has_an_empty_server(skein_db, repetition):
+    assert skein_db.create_table("counts").add("n") == 1
+
+
+def test_nothing_is_left_after_success_or_failure(tmp_path, monkeypatch):
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
+    monkeypatch.setenv("SKEIN_MEMORY", "invalid, and ignored")
+    with Server() as server:
+        assert list(tmp_path.iterdir())
+    with pytest.raises(skeindb.Unavailable, match="--no-such-flag"):
+        Server("--no-such-flag")
+    assert_gone(server.url, tmp_path)
+
+
+def test_nothing_is_left_after_the_test_process_is_killed(tmp_path):
+    code = "import os, skeindb.testing as t; s = t.Server(); print(s.url); os.kill(os.getpid(), 9)"
+    env = {**os.environ, "TMPDIR": str(tmp_path)}
+    child = subprocess.run([sys.executable, "-uc", code], env=env, capture_output=True, text=True)
+    assert child.returncode == -9, child.stderr
+    eventually(lambda: assert_gone(child.stdout, tmp_path))
+
+
+def test_the_binary_comes_from_the_variable_then_the_package_then_the_path(tmp_path, monkeypatch):
+    monkeypatch.setattr(sysconfig, "get_path", lambda name: str(tmp_path / name))
+    monkeypatch.setenv("PATH", str(tmp_path / "path"))
+    monkeypatch.delenv("SKEIN")
+    with pytest.raises(skeindb.Invalid, match="skeindb-server"):
+        Server()
+    for folder in tmp_path / "path", tmp_path / "scripts":
+        folder.mkdir()
+        (folder / "skein").symlink_to(SKEIN)
+        with Server() as server:
+            assert server.binary == str(folder / "skein")
+    monkeypatch.setenv("SKEIN", "/no/such/file")
+    with pytest.raises(skeindb.Invalid, match="/no/such/file"):
+        Server()

@@ -20,21 +20,23 @@ export function silent() {}
 export function reject(status) { throw refuse(status, "not today") }
 export function bug() { throw new Error("broken") }
 export async function slow(input, flow) {
-  await flow.sleep("2s")
+  await flow.sleep("3s")
   return input
 }
 """
 
 
-@pytest.fixture(scope="module")
-def peer(tmp_path_factory, request):
-    folder = tmp_path_factory.mktemp("calls")
-    peer = Peer(folder / "db", "--solo", "--request-timeout", "1s")
-    request.addfinalizer(peer.kill)
+def deploy(peer, name, code=APP):
     peer.create_table("counts")
-    (folder / "demo.js").write_text(APP)
-    eventually(lambda: peer.command("app", "deploy", folder / "demo.js"))
-    return peer
+    file = peer.folder.with_name(f"{name}.js")
+    file.write_text(code)
+    eventually(lambda: peer.command("app", "deploy", file))
+
+
+@pytest.fixture(scope="module")
+def peer(solo):
+    deploy(solo, "demo")
+    return solo
 
 
 @in_both
@@ -66,17 +68,17 @@ async def test_a_retried_call_takes_effect_once(connect, peer):
 
 
 def test_a_rejected_retry_does_not_claim_that_nothing_was_written(peer):
-    file = peer.folder.with_name("brief.js")
-    file.write_text(APP)
-    eventually(lambda: peer.command("app", "deploy", file))
-    file.write_text("export function other() {}")
-    cut = lose_first(b"POST", lambda: eventually(lambda: peer.command("app", "deploy", file)))
+    deploy(peer, "brief")
+    cut = lose_first(b"POST", lambda: deploy(peer, "brief", "export function other() {}"))
     with pytest.raises(skeindb.OutcomeUnknown, match="app-not-found"):
         skeindb.connect(Proxy(peer.http, cut).http).call("brief", "add", 1, key="brief")
 
 
-def test_a_workflow_outlasts_the_timeouts_of_the_client_and_the_server(peer):
+def test_a_workflow_outlasts_the_timeouts_of_the_client_and_the_server(tmp_path, request):
+    peer = Peer(tmp_path / "db", "--solo", "--request-timeout", "1s")
+    request.addfinalizer(peer.kill)
+    deploy(peer, "demo")
     db = skeindb.connect(peer.http)
     with pytest.raises(skeindb.OutcomeUnknown, match="repeat the call") as unknown:
-        db.within(0.5).call("demo", "slow", 7)
+        db.within(1.5).call("demo", "slow", 7)
     assert db.call("demo", "slow", 7, id=unknown.value.id) == 7

@@ -18,7 +18,7 @@ from typing import IO, TYPE_CHECKING, Any, Generic, TypeVar, overload
 
 from ._aio_driver import perform, shielded
 from ._opening import opening
-from .core import apps, batch, large, requests, rows, schema, streams
+from .core import apps, batch, bulk, large, requests, rows, schema, streams
 from .core.batch import Batch, MergeOrSteps, Op, Unchanged, op
 from .core.effects import Steps
 from .core.locks import ABANDON_SECONDS, Lease
@@ -397,6 +397,31 @@ class Table(TypedTable[V]):
         ranges = large.Ranges(self._client._peers, self, key, self._client._timeout)
         exists = await self._client._in_turn(ranges.begin(at), self._client._deadline())
         return Download(self._client, ranges) if exists else None
+
+    async def write_frame(
+        self,
+        frame: object,
+        *,
+        key: str = "key",
+        value: str | None = None,
+        expires: Expires = None,
+        job: str | None = None,
+    ) -> int:
+        """Writes a pandas, polars or Arrow frame, and returns the number of rows.
+
+        The column `key` holds the keys. Each value is an object of all columns (except a key column
+        named "key"), or the content of the column `value`. Rows are written in batches, so a failed
+        call may have written some of them. Repeating the call is safe, and with the same `job`, it
+        skips the batches that have committed. The timeout applies to each batch.
+        """
+        from . import frames
+
+        batches = await asyncio.to_thread(
+            bulk.prepare, self, frames.rows_of(frame, key, value), expires
+        )
+        for it in batches:
+            await self._client._do(bulk.write, it, job)
+        return sum(it.rows for it in batches)
 
     async def create_index(
         self, name: str, pointer: str | None = None, *, unique: bool = False

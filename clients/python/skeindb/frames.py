@@ -1,12 +1,13 @@
-"""Converts scans to Arrow, polars, pandas and Dask data frames, using Arrow's NDJSON parser.
+"""Converts between rows and Arrow, polars, pandas and Dask frames, using Arrow's NDJSON parser.
 
-A frame has the columns `key` and `time`; `author` in a cell with users; and `deleted` if the scan
-shows deletions. Values that are objects get a column for each field, and other values the column
-`value`. A field whose name is taken becomes `value.NAME`. The argument `values` changes that:
+A frame has the columns `key` and `time` (a timestamp in UTC); `author` in a cell with users; and
+`deleted` if the scan shows deletions. Values that are objects get a column for each field, and
+other values the column `value`. A field whose name is taken becomes `value.NAME`. The argument
+`values` changes that:
 
 | `values` | columns |
 | --- | --- |
-| `None` | inferred from all rows; for Dask and Spark, from the first rows |
+| `None` | inferred from all rows; for streams, Dask and Spark, from the first rows |
 | a `pyarrow.Schema` | these fields; others are left out |
 | a `pyarrow.DataType` | `value`, of this type |
 | `"json"` | `value` with the JSON text, for values that have no common type |
@@ -16,6 +17,7 @@ shows deletions. Values that are objects get a column for each field, and other 
 from __future__ import annotations
 
 import os
+import sys
 from collections import deque
 from collections.abc import Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -33,8 +35,8 @@ except ImportError as why:
 from .core import streams
 from .core.rows import value_text
 from .core.streams import Query
-from .core.values import JSON, Large, blob_of, key_bytes, version_of
-from .errors import Decode
+from .core.values import JSON, Key, Large, blob_of, key_bytes, version_of
+from .errors import Decode, Invalid
 
 if TYPE_CHECKING:
     from .sync import Part, Scan
@@ -167,7 +169,7 @@ class Layout:
         if not table.schema.equals(shown):
             found = table.schema.to_string(show_schema_metadata=False)
             raise Decode(f"later rows differ in type from the first ones; {_ADVICE}\n{found}")
-        columns = {"key": table["key"], "time": table["time"]}
+        columns = {"key": table["key"], "time": table["time"].cast(pa.timestamp("us", "UTC"))}
         if self.sampled is not None or table["author"].null_count < len(table):
             columns["author"] = table["author"]
         value = table["value"]
@@ -242,3 +244,51 @@ def to_dask(scan: Scan[Any], values: Values) -> Any:
     layout = sample(scan, values)
     meta = to_pandas(layout.join([]))
     return dask.dataframe.from_map(partial(_partition, layout), scan.parts(), meta=meta)
+
+
+class Stream:
+    """A scan in the Arrow PyCapsule interface. Each consumer reads the snapshot from the start."""
+
+    def __init__(self, scan: Scan[Any], values: Values) -> None:
+        self._scan = scan
+        self._layout = sample(scan, values)
+        self.schema: pa.Schema = self._layout.join([]).schema
+
+    def _batches(self) -> Iterator[pa.RecordBatch]:
+        for lines in self._scan._lines(BLOCK_BYTES):
+            yield from filter(len, self._layout.join([self._layout.parse(lines)]).to_batches())
+
+    def __arrow_c_stream__(self, requested_schema: object = None) -> object:
+        reader = pa.RecordBatchReader.from_batches(self.schema, self._batches())
+        return reader.__arrow_c_stream__(requested_schema)
+
+
+def _to_table(frame: Any) -> pa.Table:
+    pandas = sys.modules.get("pandas")
+    try:
+        if pandas and isinstance(frame, pandas.DataFrame):
+            # An unnamed index only numbers the rows.
+            return pa.Table.from_pandas(frame, preserve_index=any(frame.index.names))
+        return pa.RecordBatchReader.from_stream(frame).read_all()
+    except (pa.ArrowException, TypeError, ValueError) as why:
+        raise Invalid("frame", f"it cannot be converted to an Arrow table: {why}") from None
+
+
+def rows_of(frame: object, key: str, value: str | None) -> Iterator[tuple[Key, object]]:
+    """Yields the key and the value of each row; see `Table.write_frame`."""
+    table = _to_table(frame)
+    names = table.column_names
+    if len(set(names)) < len(names):
+        raise Invalid("frame", f"its column names are not unique: {names}")
+    for what, name in ("key", key), ("value", key if value is None else value):
+        if name not in names:
+            raise Invalid(what, f"the frame has no column {name!r}; its columns are {names}")
+    for batch in table.to_batches(max_chunksize=4096):
+        try:
+            rows = batch.to_pylist(maps_as_pydicts="strict")
+        except (KeyError, ValueError, OverflowError) as why:
+            raise Invalid("frame", f"a value cannot be converted: {why}") from None
+        for row in rows:
+            stored = row if value is None else row[value]
+            found = row.pop(key) if key == "key" else row[key]
+            yield str(found) if type(found) is int else found, stored

@@ -15,7 +15,7 @@ from datetime import timedelta
 from time import monotonic, sleep
 from typing import IO, TYPE_CHECKING, Any, Generic, TypeVar, overload
 
-from .core import apps, batch, large, requests, rows, schema, streams
+from .core import apps, batch, bulk, large, requests, rows, schema, streams
 from .core.batch import Batch, MergeOrSteps, Op, Unchanged, op
 from .core.effects import Connect, Receive, Send, Steps
 from .core.locks import ABANDON_SECONDS, Lease
@@ -57,7 +57,7 @@ if TYPE_CHECKING:
     import polars
     import pyarrow
 
-    from .frames import Values
+    from .frames import Stream, Values
 
 T = TypeVar("T")
 
@@ -425,6 +425,29 @@ class Table(TypedTable[V]):
         ranges = large.Ranges(self._client._peers, self, key, self._client._timeout)
         return Download(ranges) if _perform(ranges.begin(at)) else None
 
+    def write_frame(
+        self,
+        frame: object,
+        *,
+        key: str = "key",
+        value: str | None = None,
+        expires: Expires = None,
+        job: str | None = None,
+    ) -> int:
+        """Writes a pandas, polars or Arrow frame, and returns the number of rows.
+
+        The column `key` holds the keys. Each value is an object of all columns (except a key column
+        named "key"), or the content of the column `value`. Rows are written in batches, so a failed
+        call may have written some of them. Repeating the call is safe, and with the same `job`, it
+        skips the batches that have committed. The timeout applies to each batch.
+        """
+        from . import frames
+
+        batches = bulk.prepare(self, frames.rows_of(frame, key, value), expires)
+        for it in batches:
+            self._client._do(bulk.write, it, job)
+        return sum(it.rows for it in batches)
+
     def create_index(self, name: str, pointer: str | None = None, *, unique: bool = False) -> None:
         """Creates an index on a JSON Pointer, by default `/name`, unless the same index exists.
 
@@ -672,6 +695,12 @@ class Scan(_Rows[V]):
         with closing(slices):
             while lines := _perform(slices.read(bytes_min)):
                 yield lines
+
+    def to_stream(self, values: Values = None) -> Stream:
+        """An Arrow stream, which DuckDB and other engines can read block by block."""
+        from . import frames
+
+        return frames.Stream(self, values)
 
     def to_dask(self, values: Values = None) -> dask.dataframe.DataFrame:
         """A lazy frame with one partition for each slice."""

@@ -1,14 +1,19 @@
-"""Scans into Arrow, polars, pandas and Dask."""
+"""Reading and writing data frames."""
 
 import pickle
+from datetime import datetime, timezone
+from decimal import Decimal
+from uuid import uuid4
 
 import pytest
 from shells import done, in_both
 
 import skeindb
+from skeindb.core import bulk, pages, requests
 
 pa = pytest.importorskip("pyarrow")
 frames = pytest.importorskip("skeindb.frames")
+UTC = pa.timestamp("us", "UTC")
 
 
 @pytest.fixture(autouse=True)
@@ -29,7 +34,7 @@ async def test_members_become_columns_whatever_slice_has_them(connect, solo, db,
         f"2020-01-{n:02}": {"n": 2**60 + n, "day": "2020-01-01", "x": n} for n in range(1, 29)
     }
     values["2020-01-29"] = {"x": 0.5, "time": "noon", "tags": ["2020-01-01"], "day": "unknown"}
-    time = fill(db, table, values)
+    time = skeindb.to_datetime(fill(db, table, values))
     scan = await done((await connect(solo.http)).table(table._id).scan(slices=8))
     empty = dict.fromkeys(["n", "value.time", "tags"])
     wanted = [
@@ -40,7 +45,7 @@ async def test_members_become_columns_whatever_slice_has_them(connect, solo, db,
     assert (await done(scan.to_polars())).sort("key").to_dicts() == wanted
     assert (await done(scan.to_pandas()))["n"].max() == 2**60 + 28
     chosen = await done(scan.to_arrow(pa.schema({"x": pa.float32()})))
-    assert chosen.schema == pa.schema({"key": pa.string(), "time": pa.int64(), "x": pa.float32()})
+    assert chosen.schema == pa.schema({"key": pa.string(), "time": UTC, "x": pa.float32()})
 
 
 def test_values_without_a_common_type_are_never_coerced(db, table):
@@ -92,3 +97,90 @@ def test_dask_reads_a_partition_for_each_slice_and_drops_no_member(db, table):
     with pytest.raises(skeindb.Decode, match="later rows"):
         table.scan(slices=4).to_dask().compute()
     assert table.scan(slices=4).to_dask(pa.schema({"n": pa.int64()}))["n"].sum().compute() == 5950
+
+
+@pytest.mark.parametrize("library", ["arrow", "polars", "pandas"])
+@in_both
+async def test_a_written_frame_is_read_back_through_an_index(connect, solo, library, monkeypatch):
+    monkeypatch.setattr(bulk, "BATCH_ROWS", 2)
+    monkeypatch.setattr(pages, "PAGE_ROWS", 2)
+    db = await connect(solo.http)
+    table = await done(db.create_table(f"t{uuid4().hex}", indexes=["at"]))
+    times = [datetime(2026, 1, day, 0, 0, 0, 1, timezone.utc) for day in (1, 2, 3)]
+    source = pa.table(
+        {
+            "id": [2**60 + 1, 2, 1],
+            "at": times,
+            "price": [Decimal("0.10"), None, Decimal("7.25")],
+            "tags": [[{"name": "ø"}], [], None],
+            "x": [0.5, None, 1.0],
+        }
+    )
+    frame = source
+    if library != "arrow":
+        frame = (
+            frames.to_polars(source) if library == "polars" else source.to_pandas().set_index("id")
+        )
+    assert await done(table.write_frame(frame, key="id", expires="1h")) == 3
+    assert (await done(table.get(str(2**60 + 1)))).expires
+    found = await done(table.query("at").to_arrow(source.schema))
+    assert found.drop_columns(["key", "time"]).to_pylist() == source.to_pylist()
+    assert list((await done(table.query("at", start=times[1]).to_polars()))["key"]) == ["2", "1"]
+    assert len(await done(table.query("at", "never").to_pandas())) == 0
+
+
+def test_a_retried_job_adds_no_version_and_keeps_later_writes(db, table, monkeypatch):
+    monkeypatch.setattr(bulk, "BATCH_ROWS", 2)
+    frame, write, ids = pa.table({"key": list("abcde"), "n": range(5)}), requests.write, []
+
+    def crash_in_second_batch(*arguments):
+        ids.append(arguments[-1])
+        if len(ids) == 2:
+            raise MemoryError
+        return write(*arguments)
+
+    monkeypatch.setattr(requests, "write", crash_in_second_batch)
+    with pytest.raises(MemoryError):
+        table.write_frame(frame, job="first", expires="1h")
+    assert table.count() == 2 and db.outcome(ids[1]) is None, "the second batch is now aborted"
+    table.put("a", "later")
+    for _ in range(2):
+        assert table.write_frame(frame, job="first", expires="1h") == 5
+    assert [row.key for row in table.scan(pick="between")] == list("aabcde")
+    table.write_frame(frame, job="second", expires="1h")
+    assert table.get("a").value == {"n": 0}
+    table.write_frame(frame, value="n", job="second")
+    assert [row.value for row in table.scan()] == [0, 1, 2, 3, 4]
+
+
+def test_a_frame_with_an_invalid_row_writes_nothing(db, table, monkeypatch):
+    monkeypatch.setattr(bulk, "BATCH_ROWS", 1)
+    for columns, why in [
+        ({"key": ["a", "b", "a"]}, "more than once"),
+        ({"key": ["a", None]}, "position 1: key"),
+        ({"key": [1.0]}, "float"),
+        ({"id": [1]}, "no column 'key'"),
+        ({"key": [1, 2], "x": [1, float("inf")]}, "position 1: value"),
+        ({"key": [1, 2], "x": pa.array([1000, 1], pa.timestamp("ns"))}, "microseconds"),
+    ]:
+        with pytest.raises(skeindb.Invalid, match=why):
+            table.write_frame(pa.table(columns))
+    with pytest.raises(skeindb.Invalid, match="Arrow table"):
+        table.write_frame([1])
+    frame = pa.table({"key": [1, 2], "n": [1, None]})
+    with pytest.raises(skeindb.Invalid, match="not a valid int"):
+        db.table(table._id, model=int).write_frame(frame, value="n")
+    assert table.write_frame(frame.slice(0, 0)) == table.count() == 0
+
+
+def test_duckdb_streams_one_snapshot_repeatedly_and_reports_errors(db, table):
+    duckdb = pytest.importorskip("duckdb")
+    table.write_frame(duckdb.sql("select range as key, range as n from range(100)"))
+    stream = table.scan(slices=4).to_stream()
+    assert 0 < len(pa.RecordBatchReader.from_stream(stream).read_next_batch()) < 100
+    fill(db, table, {f"z{n}": {f"only{n}": 1} for n in range(20)})
+    for source in "stream", "stream join stream b using (n)":
+        assert duckdb.sql(f"select count(*), sum(n) from {source}").fetchall() == [(100, 4950)]
+    stream = table.scan(slices=4).to_stream()
+    with pytest.raises(duckdb.Error, match="later rows"):
+        duckdb.sql("select count(*) from stream").fetchall()

@@ -70,7 +70,7 @@ print(*{name.split(".")[0] for name in set(sys.modules) - before} - sys.stdlib_m
 def test_both_shells_have_the_same_methods():
     def methods(it):
         found = inspect.getmembers(it, inspect.isfunction)
-        public = {name for name, _ in found if name[0] != "_"} - {"to_dask"}
+        public = {name for name, _ in found if name[0] != "_"} - {"to_dask", "to_stream"}
         parameters = {name: inspect.signature(getattr(it, name)).parameters for name in public}
         return {
             name: [(p.name, p.kind, p.default) for p in it.values()]
@@ -81,14 +81,16 @@ def test_both_shells_have_the_same_methods():
         assert methods(getattr(skeindb, name)) == methods(getattr(skeindb.aio, name))
 
 
-def test_the_examples_of_the_readme_run(solo):
+def test_the_examples_of_the_readme_run(skein_server, tmp_path):
     pytest.importorskip("polars")
-    solo.create_table("stock")
-    solo.create_table("orders", index={"status": "/status", "total": "/total"})
+    (app := tmp_path / "greeter.js").write_text("export const greet = (it) => `Hello, ${it.name}`")
+    subprocess.run(
+        [skein_server.binary, "app", "deploy", app, "--url", skein_server.url], check=True
+    )
     readme = (Path(__file__).parents[1] / "README.md").read_text()
     blocks = [it for it in re.findall(r"```python\n(.*?)```", readme, re.S) if "spark" not in it]
     assert 5 <= len(blocks)
-    code = "\n".join(blocks).replace("localhost:7070", solo.http)
+    code = "\n".join(blocks).replace("localhost:7070", skein_server.url)
     subprocess.run([sys.executable, "-c", code], check=True, timeout=60)
 
 

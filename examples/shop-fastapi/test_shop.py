@@ -12,11 +12,19 @@ import httpx
 import pytest
 
 import skeindb
+from skeindb.testing import Server
 
 ANN = {"email": "ann@example.com", "password": "correct horse"}
 
 
-@pytest.fixture
+@pytest.fixture(scope="module")
+def skein_server():
+    """Overrides the built-in fixture, so that the shop starts only once."""
+    with Server() as server:
+        yield server
+
+
+@pytest.fixture(scope="module")
 def web(skein_server):
     with socket.create_server(("127.0.0.1", 0)) as listener:
         url = f"http://127.0.0.1:{listener.getsockname()[1]}"
@@ -28,7 +36,6 @@ def web(skein_server):
         )
     try:
         with httpx.Client(base_url=url, timeout=60, trust_env=False) as client:
-            join(client, ANN)
             yield client
     finally:
         process.kill()
@@ -42,17 +49,18 @@ def join(web, login):
 
 
 def test_accounts_and_sessions(web, skein_db):
+    join(web, ANN)
     taken = web.post("/users", json={**ANN, "email": "ANN@example.com"})
     assert (taken.status_code, taken.json()["detail"]) == (409, "This email is already registered")
-    [user] = skein_db.table("users").scan()
+    [user] = skein_db.table("users").query("email", ANN["email"])
     assert ANN["password"] not in str(user.value)
-    for wrong in {"password": "wrong horse"}, {"email": "bob@example.com"}:
+    for wrong in {"password": "wrong horse"}, {"email": "nobody@example.com"}:
         assert web.post("/sessions", json=ANN | wrong).status_code == 401
     assert web.get("/orders", headers={"authorization": "Bearer guess"}).status_code == 401
     assert web.get("/orders").status_code == 200
 
     sessions = skein_db.table("sessions")
-    [session] = sessions.scan()
+    [session] = (row for row in sessions.scan() if row.value == user.key)
     assert session.idle == 30 * 60
     sessions.put(session.key, session.value, expires=skeindb.to_datetime(session.time))
     assert web.get("/orders").status_code == 401
@@ -62,6 +70,7 @@ def test_twenty_concurrent_orders_for_a_stock_of_fifteen(web, skein_db):
     def order(count):
         return web.post("/orders", params={"sku": "apples", "count": count}).status_code
 
+    join(web, {**ANN, "email": "eve@example.com"})
     skein_db.table("stock").put("apples", 15)
     assert order(-1) == 422
     with web.stream("GET", "/feed") as feed, ThreadPoolExecutor(20) as pool:

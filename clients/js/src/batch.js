@@ -2,11 +2,13 @@
 
 import { Invalid } from "./errors.js";
 import { keyBytes, rowMembers, toBase64, utf8 } from "./keys.js";
-import { Binary, checkOptions, conditionOf, contentOf, mergePatchOf, patchOf, suffixOf, whole } from "./values.js";
+import { encodeValue } from "./model.js";
+import { Binary, checkOptions, conditionOf, expiryOf } from "./values.js";
+import { mergePatchOf, patchOf, suffixOf, whole } from "./values.js";
 
 /** @import { Key } from "./keys.js" */
 /** @import { CallOptions, Limit, Router, TableName } from "./router.js" */
-/** @import { AddOptions, Conditions, Creation, Expiry, Table } from "./table.js" */
+/** @import { AddOptions, AnyTable, Conditions, Creation, Expiry, Table } from "./table.js" */
 /** @import { Content, RawJson } from "./values.js" */
 
 /**
@@ -14,8 +16,8 @@ import { Binary, checkOptions, conditionOf, contentOf, mergePatchOf, patchOf, su
  * @property {string} op
  * @property {TableName} table
  * @property {Uint8Array} key
- * @property {Content} [content]
- * @property {string | number} [expires]
+ * @property {Content | Promise<Content>} [content] A promise if the table has a model.
+ * @property {string} [expires]
  * @property {boolean} [create]
  * @property {AddOptions & {by: number | bigint}} [sum]
  */
@@ -23,10 +25,10 @@ import { Binary, checkOptions, conditionOf, contentOf, mergePatchOf, patchOf, su
 const OPS_MAX = 10_000;
 const BYTES_MAX = 32 << 20;
 
-/** @param {Op} operation */
+/** @param {Omit<Op, "content"> & {content?: Content}} operation */
 function encode({ op, table, key, content, expires, create, sum }) {
   /** @type {Record<string, unknown>} */
-  const members = { ...rowMembers(table.name, key), op, expiresIn: expires?.toString(), create };
+  const members = { ...rowMembers(table.name, key), op, expiresIn: expires, create };
   // These fields are JSON text already.
   let raw = "";
   if (content instanceof Binary) {
@@ -54,14 +56,18 @@ export async function commit(router, ops, condition, limit, id) {
   if (ops.length === 0 || ops.length > OPS_MAX) {
     throw new Invalid(`a batch needs 1 to ${OPS_MAX} operations, but this one has ${ops.length}`);
   }
-  const body = utf8(`[${ops.map(encode).join(",")}]`);
+  const validated = [];
+  for (const { content, ...op } of ops) {
+    validated.push({ ...op, content: content instanceof Promise ? await content : content });
+  }
+  const body = utf8(`[${validated.map(encode).join(",")}]`);
   if (body.length > BYTES_MAX) {
     throw new Invalid(`the batch has ${body.length} bytes; the limit is ${BYTES_MAX}`);
   }
   const headers = { "content-type": "application/json", "condition-txclock": condition };
   const call = { method: "POST", path: "/batch-write", headers, body };
   const { written } = await router.write(call, router.hashOf(ops[0].table, ops[0].key), limit, id);
-  for (const { op, table, key, content } of ops) {
+  for (const { op, table, key, content } of validated) {
     // After a change, only the cell knows the new value.
     const isKnown = op === "create" || op === "update" || op === "delete";
     if (isKnown) router.cache.wrote(table.name, key, content, written.time);
@@ -81,70 +87,76 @@ export class Batch {
   }
 
   /**
-   * @template T
-   * @param {Table<T>} table @param {Key} key @param {NoInfer<T> | RawJson} value
-   * @param {Expiry} [options]
+   * @template T, Input
+   * @template {Key} K
+   * @param {Table<T, K, Input>} table @param {NoInfer<K>} key
+   * @param {NoInfer<T | Input> | RawJson} value @param {Expiry} [options]
    */
   put(table, key, value, options = {}) {
-    const { expires } = checkOptions(options, "expires");
-    return this.#push("update", table, key, { content: contentOf(value), expires });
+    const expires = expiryOf(checkOptions(options, "expires").expires);
+    const content = encodeValue(checkTable(table), value);
+    return this.#push("update", table, key, { content, expires });
   }
 
   /**
-   * @template T
-   * @param {Table<T>} table @param {Key} key @param {NoInfer<T> | RawJson} value
-   * @param {Expiry} [options]
+   * @template T, Input
+   * @template {Key} K
+   * @param {Table<T, K, Input>} table @param {NoInfer<K>} key
+   * @param {NoInfer<T | Input> | RawJson} value @param {Expiry} [options]
    */
   create(table, key, value, options = {}) {
-    const { expires } = checkOptions(options, "expires");
-    return this.#push("create", table, key, { content: contentOf(value), expires });
+    const expires = expiryOf(checkOptions(options, "expires").expires);
+    const content = encodeValue(checkTable(table), value);
+    return this.#push("create", table, key, { content, expires });
   }
 
-  /** @param {Table} table @param {Key} key */
+  /** @param {AnyTable} table @param {Key} key */
   delete(table, key) {
     checkOptions(arguments[2] ?? {});
     return this.#push("delete", table, key, {});
   }
 
-  /** Includes a row in `unchanged` without writing it. @param {Table} table @param {Key} key */
+  /** Includes a row in `unchanged` without writing it. @param {AnyTable} table @param {Key} key */
   hold(table, key) {
     checkOptions(arguments[2] ?? {});
     return this.#push("hold", table, key, {});
   }
 
   /**
-   * @param {Table} table @param {Key} key @param {number | bigint} by
+   * @param {AnyTable} table @param {Key} key @param {number | bigint} by
    * @param {AddOptions & Creation & Expiry} [options]
    */
   add(table, key, by, options = {}) {
-    const { expires, create, min, max, at } = checkOptions(options, "expires", "create", "min", "max", "at");
+    const { create, min, max, at } = checkOptions(options, "expires", "create", "min", "max", "at");
+    const expires = expiryOf(options.expires);
     return this.#push("add", table, key, { sum: { by, min, max, at }, expires, create });
   }
 
   /**
-   * @param {Table} table @param {Key} key @param {object} patch
+   * @param {AnyTable} table @param {Key} key @param {object} patch
    * @param {Creation & Expiry} [options]
    */
   patch(table, key, patch, options = {}) {
-    const { expires, create } = checkOptions(options, "expires", "create");
+    const { create } = checkOptions(options, "expires", "create");
+    const expires = expiryOf(options.expires);
     return this.#push("merge", table, key, { content: mergePatchOf(patch), expires, create });
   }
 
   /**
-   * @param {Table} table @param {Key} key @param {object[] | RawJson} steps
+   * @param {AnyTable} table @param {Key} key @param {object[] | RawJson} steps
    * @param {Expiry} [options]
    */
   jsonPatch(table, key, steps, options = {}) {
-    const { expires } = checkOptions(options, "expires");
+    const expires = expiryOf(checkOptions(options, "expires").expires);
     return this.#push("patch", table, key, { content: patchOf(steps), expires });
   }
 
   /**
-   * @param {Table} table @param {Key} key @param {Uint8Array | Binary} bytes
+   * @param {AnyTable} table @param {Key} key @param {Uint8Array | Binary} bytes
    * @param {Expiry} [options]
    */
   append(table, key, bytes, options = {}) {
-    const { expires } = checkOptions(options, "expires");
+    const expires = expiryOf(checkOptions(options, "expires").expires);
     return this.#push("append", table, key, { content: suffixOf(bytes), expires });
   }
 
@@ -157,7 +169,7 @@ export class Batch {
     return commit(this.#router, [...this.#ops], conditionOf(options), limit, options.id);
   }
 
-  /** @param {string} op @param {Table} table @param {Key} key @param {Partial<Op>} rest */
+  /** @param {string} op @param {AnyTable} table @param {Key} key @param {Partial<Op>} rest */
   #push(op, table, key, rest) {
     this.#ops.push({ ...rest, op, table: checkTable(table), key: keyBytes(key) });
     return this;

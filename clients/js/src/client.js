@@ -1,23 +1,26 @@
 // The client and its settings.
 
+import { callApp } from "./apps.js";
 import { Batch, checkTable } from "./batch.js";
 import { Invalid } from "./errors.js";
-import { anchorOf } from "./hash.js";
 import { keyBytes } from "./keys.js";
 import { Pool } from "./pool.js";
 import { readMany } from "./reads.js";
-import { Router, checkId } from "./router.js";
+import { Router } from "./router.js";
+import { createTable, dropTable } from "./schema.js";
 import { Table } from "./table.js";
 import { parseAddress } from "./topology.js";
 import { transact } from "./transaction.js";
 import { environment, fetchTransport, inBrowser, inNode, nodeTransport } from "./transport.js";
-import { checkOptions, checkReadOptions } from "./values.js";
+import { checkOptions, checkReadOptions, microsOf } from "./values.js";
 
+/** @import { AppCallOptions } from "./apps.js" */
 /** @import { Key } from "./keys.js" */
+/** @import { Model } from "./model.js" */
 /** @import { CallOptions } from "./router.js" */
-/** @import { ReadOptions } from "./table.js" */
+/** @import { TableSettings } from "./schema.js" */
+/** @import { AnyTable, ReadOptions } from "./table.js" */
 /** @import { TransactOptions, Transaction } from "./transaction.js" */
-/** @import { Row } from "./values.js" */
 
 /**
  * @typedef {object} ConnectOptions
@@ -25,6 +28,8 @@ import { checkOptions, checkReadOptions } from "./values.js";
  *   returns the current one. The default is the variable `SKEIN_TOKEN`.
  * @property {string} [ca] In Node: the CA of the peers' certificates, as the name or the text of a
  *   PEM file. The default is the variable `SKEIN_CA`, or else the CAs that Node trusts.
+ * @property {string | URL} [adminUrl] Where to send schema changes. By default, the client
+ *   discovers the admin port of a peer.
  * @property {boolean} [routing] Whether the client finds all peers and sends each request to its
  *   leader. Turn it off behind a load balancer. It is always off in a browser.
  * @property {string} [cell] The ID of the cell, as in `"0xCE11"`. The default is the cell of the
@@ -42,9 +47,6 @@ function addressesOf(contacts, protocol) {
   const addresses = [contacts ?? []].flat().map((contact) => {
     const address = parseAddress(String(contact), protocol);
     if (!address) throw new Invalid(`"${contact}" is not an address such as localhost:7070`);
-    if (inBrowser && new URL(address).origin !== location.origin) {
-      throw new Invalid(`Skein does not support CORS, so this page cannot connect to ${address}`);
-    }
     return address;
   });
   if (new Set(addresses.map((address) => new URL(address).protocol)).size !== 1) {
@@ -62,6 +64,9 @@ export async function connect(contacts, options = {}) {
   const { token = environment("SKEIN_TOKEN"), ca, cell, fetch, signal } = options;
   const { timeout = 20_000, attemptTimeout = 7000, requestsMax = 64, cacheBytes = 0 } = options;
   const addresses = addressesOf(contacts, inBrowser ? location.protocol : "http:");
+  const [adminUrl] = options.adminUrl
+    ? addressesOf([options.adminUrl, ...addresses], new URL(addresses[0]).protocol)
+    : [];
   const routing = !inBrowser && (options.routing ?? true);
   const [tls, native] = [addresses[0].startsWith("https:"), inNode && !fetch];
   if (ca !== undefined && !(tls && native)) {
@@ -74,7 +79,8 @@ export async function connect(contacts, options = {}) {
     ? nodeTransport(tls, ca ?? environment("SKEIN_CA"))
     : fetchTransport(fetch ?? ((url, init) => globalThis.fetch(url, init)));
   const pool = new Pool(transport, token, routing, cell === undefined ? undefined : BigInt(cell));
-  const router = new Router(pool, addresses, { timeout, attemptTimeout, requestsMax, cacheBytes });
+  const settings = { timeout, attemptTimeout, requestsMax, cacheBytes };
+  const router = new Router(pool, addresses, settings, adminUrl);
   if (routing) await router.discover(router.limit({ signal }));
   return new Client(router);
 }
@@ -96,10 +102,46 @@ export class Client {
   /**
    * The table with this name in the schema, or with this ID. Every ID is a valid table.
    * @template [T=any]
-   * @param {string | number | bigint} name @returns {Table<T>}
+   * @template {Key} [K=string]
+   * @template [Input=T]
+   * @param {string | number | bigint} name @param {{model?: Model<T, Input>}} [options]
+   * @returns {Table<T, K, Input>}
    */
-  table(name) {
-    return new Table(this.#router, name);
+  table(name, options = {}) {
+    return new Table(this.#router, name, checkOptions(options, "model").model);
+  }
+
+  /**
+   * Creates a table, and returns it once its indexes can be queried.
+   * @template [T=any]
+   * @template {Key} [K=string]
+   * @template [Input=T]
+   * @param {string} name @param {TableSettings & CallOptions & {model?: Model<T, Input>}} [options]
+   * @returns {Promise<Table<T, K, Input>>}
+   */
+  async createTable(name, options = {}) {
+    /** @type {AnyTable} */
+    const table = this.table(name, { model: options.model });
+    await createTable(this.#router, table, options);
+    return table;
+  }
+
+  /**
+   * Drops a table, and returns whether it existed. `skein table restore` can undo the drop.
+   * @param {string} name @param {CallOptions} [options]
+   */
+  async dropTable(name, options = {}) {
+    return dropTable(this.#router, this.table(name), options);
+  }
+
+  /**
+   * Calls an app's handler, and returns its reply, if any. Throws `AppRefused` or `AppFailed`.
+   * @template [R=any]
+   * @param {string} app @param {string} handler @param {unknown} [argument]
+   * @param {AppCallOptions} [options] @returns {Promise<R>}
+   */
+  call(app, handler, argument = null, options = {}) {
+    return callApp(this.#router, app, handler, argument, options);
   }
 
   /** An empty batch. */
@@ -109,13 +151,16 @@ export class Client {
 
   /**
    * Reads rows of any tables from one snapshot.
-   * @param {[Table, Key][]} rows @param {ReadOptions} [options] @returns {Promise<Row[]>}
+   * @template {[AnyTable, Key][]} Rows
+   * @param {[...Rows]} rows @param {ReadOptions} [options]
+   * @returns {Promise<{[N in keyof Rows]: Awaited<ReturnType<Rows[N][0]["get"]>>}>}
    */
   async getMany(rows, options = {}) {
     checkReadOptions(options);
     /** @type {Parameters<typeof readMany>[1]} */
     const named = rows.map(([table, key]) => [checkTable(table), keyBytes(key)]);
-    return readMany(this.#router, named, options.at, this.#router.limit(options));
+    const [at, limit] = [microsOf("at", options.at), this.#router.limit(options)];
+    return /** @type {any} */ (readMany(this.#router, named, at, limit));
   }
 
   /**
@@ -136,11 +181,7 @@ export class Client {
    */
   async outcome(id, options = {}) {
     checkOptions(options, "signal", "timeout");
-    const call = { method: "GET", path: "/tx-status", headers: { "transaction-id": checkId(id) } };
-    const response = await this.#router.ask(call, anchorOf(id), this.#router.limit(options));
-    if (response.status === 200) return response.time("value-txclock");
-    if (response.refusal().kind === "transaction-aborted") return null;
-    throw response.error();
+    return this.#router.outcome(id, this.#router.limit(options));
   }
 
   /** Cancels all calls and closes all connections. An idle client never keeps a process alive. */

@@ -1,4 +1,7 @@
-// Errors. Only after `OutcomeUnknown` can a write have committed.
+// Errors. Only after `OutcomeUnknown` or a failed app run can a write have committed.
+
+/** @import { Key } from "./keys.js" */
+/** @import { Issue } from "./model.js" */
 
 /** The base of all errors of this client. */
 export class SkeinError extends Error {
@@ -8,6 +11,13 @@ export class SkeinError extends Error {
 /** A setting or an argument is invalid. Nothing was sent. */
 export class Invalid extends SkeinError {
   name = "Invalid";
+
+  /** @param {string} message @param {readonly Issue[]} [issues] */
+  constructor(message, issues) {
+    super(message);
+    /** The validator's findings, if the table's model rejected a value. */
+    this.issues = issues;
+  }
 }
 
 /** No peer served the request in time. Nothing was written. */
@@ -15,14 +25,14 @@ export class Unavailable extends SkeinError {
   name = "Unavailable";
 }
 
-/** The write may have committed, or may yet commit. Check with `db.outcome(error.id)`. */
+/** The write may have committed, or may yet commit. The message says how to find out. */
 export class OutcomeUnknown extends SkeinError {
   name = "OutcomeUnknown";
 
   /** @param {string} id @param {string} why */
-  constructor(id, why) {
-    super(`the outcome of transaction ${id} is unknown: ${why}; check db.outcome(error.id)`);
-    /** The transaction's ID. */
+  constructor(id, why, subject = `transaction ${id}`, advice = "check db.outcome(error.id)") {
+    super(`the outcome of ${subject} is unknown: ${why}; ${advice}`);
+    /** The ID of the transaction or app call. Empty for a schema change. */
     this.id = id;
   }
 }
@@ -49,9 +59,54 @@ export class Unusable extends SkeinError {
   name = "Unusable";
 }
 
-/** A value that should be JSON is not. */
+/** A stored value is invalid JSON, or does not match the table's model. */
 export class Decode extends SkeinError {
   name = "Decode";
+
+  /** @param {string} message @param {Key} [key] @param {readonly Issue[]} [issues] */
+  constructor(message, key, issues) {
+    super(message);
+    /** The key of the row that the model rejected. */
+    this.key = key;
+    /** The validator's findings. */
+    this.issues = issues;
+  }
+}
+
+/** The table or index exists with a different definition. Nothing was changed. */
+export class SchemaMismatch extends SkeinError {
+  name = "SchemaMismatch";
+
+  /** @param {string} message @param {string} setting */
+  constructor(message, setting) {
+    super(message);
+    /** The setting's name in the schema, such as `expire` or `unique email`. */
+    this.setting = setting;
+  }
+}
+
+/** The index was created, but cannot be queried yet. */
+export class IndexNotReady extends SkeinError {
+  name = "IndexNotReady";
+
+  /** @param {string} index @param {string} state @param {boolean} blocked */
+  constructor(index, state, blocked) {
+    super(`index ${index} ${state}; the build continues unless you call dropIndex`);
+    /** The name of the index. */
+    this.index = index;
+    /** Whether rows, such as duplicates, must be corrected. Otherwise the timeout expired. */
+    this.blocked = blocked;
+  }
+}
+
+/** The lock was not acquired within the timeout. */
+export class LockTimeout extends SkeinError {
+  name = "LockTimeout";
+}
+
+/** The lock has expired or was released, and may have another holder. */
+export class LockLost extends SkeinError {
+  name = "LockLost";
 }
 
 /** The changes between two closed timestamps exceed the watch buffer. */
@@ -99,6 +154,27 @@ export class ProblemError extends SkeinError {
 /** The cell rejected the request. Retrying will not help. */
 export class Refused extends ProblemError {
   name = "Refused";
+}
+
+/** Another row has the same value in a unique index. */
+export class Duplicate extends ProblemError {
+  name = "Duplicate";
+
+  /** The name of the index. @type {string} */
+  index = this.problem.index;
+}
+
+/** The handler called `refuse(status, detail)`, or violated a unique index. */
+export class AppRefused extends ProblemError {
+  name = "AppRefused";
+
+  /** The name of the violated index, if any. @type {string | undefined} */
+  index = this.problem.index;
+}
+
+/** A handler failed. If `kind` is `run-failed`, the run's earlier writes remain committed. */
+export class AppFailed extends ProblemError {
+  name = "AppFailed";
 }
 
 /** The row being created already exists. */

@@ -1,15 +1,17 @@
 // The JavaScript client for Skein, over the public HTTP interface (docs/http/).
 //
 // Read in this order: client, table, router (routing and retries), pool (connections), batch,
-// transaction, cache, scan, watch, query, large.
+// transaction, cache, scan, watch, query, large, model, schema, apps, lock.
 
 export { Batch } from "./batch.js";
 export { Client, connect } from "./client.js";
 export {
-  Aborted, ChangeRefused, Collision, Contention, Decode, HistoryGone, Invalid, OutcomeUnknown,
-  Refused, SkeinError, Stale, Unavailable, Unusable, WatchCut, WrongCell,
+  Aborted, AppFailed, AppRefused, ChangeRefused, Collision, Contention, Decode, Duplicate,
+  HistoryGone, IndexNotReady, Invalid, LockLost, LockTimeout, OutcomeUnknown, Refused,
+  SchemaMismatch, SkeinError, Stale, Unavailable, Unusable, WatchCut, WrongCell,
 } from "./errors.js";
 export { Download } from "./large.js";
+export { Lock } from "./lock.js";
 export { Query } from "./query.js";
 export { Scan } from "./scan.js";
 export { Table } from "./table.js";
@@ -27,11 +29,25 @@ export { Watch } from "./watch.js";
 /** @typedef {import("./large.js").UploadOptions} UploadOptions */
 /** @typedef {import("./watch.js").WatchOptions} WatchOptions */
 /** @typedef {import("./transaction.js").TransactOptions} TransactOptions */
+/** @typedef {import("./schema.js").TableSettings} TableSettings */
+/** @typedef {import("./apps.js").AppCallOptions} AppCallOptions */
+/** @typedef {import("./lock.js").LockOptions} LockOptions */
 /**
- * @template [T=any]
- * @typedef {import("./values.js").Row<T>} Row
+ * @template [T=any], [Input=T]
+ * @typedef {import("./model.js").Model<T, Input>} Model
  */
 /**
  * @template [T=any]
- * @typedef {import("./watch.js").Change<T>} Change
+ * @template {Key} [K=string]
+ * @typedef {import("./values.js").ExistingRow<T, K>} ExistingRow
+ */
+/**
+ * @template [T=any]
+ * @template {Key} [K=string]
+ * @typedef {import("./values.js").Row<T, K>} Row
+ */
+/**
+ * @template [T=any]
+ * @template {Key} [K=string]
+ * @typedef {import("./watch.js").Change<T, K>} Change
  */

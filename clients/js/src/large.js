@@ -3,7 +3,7 @@
 import { Invalid, Unusable } from "./errors.js";
 import { randomId } from "./hash.js";
 import { spell } from "./keys.js";
-import { checkOptions, conditionOf, headerValue, whole } from "./values.js";
+import { checkOptions, conditionOf, expiryOf, headerValue, microsOf } from "./values.js";
 import { Backoff, sleep } from "./waiting.js";
 
 /** @import { HttpResponse } from "./response.js" */
@@ -66,7 +66,7 @@ export async function upload(router, table, key, source, options) {
   const headers = {
     "content-type": headerValue("content type", contentType || "application/octet-stream"),
     "condition-txclock": conditionOf(options),
-    "expires-in": expires === undefined ? undefined : headerValue("expiry", expires),
+    "expires-in": expiryOf(expires),
     "transaction-id": id,
     "upload-complete": "?0",
   };
@@ -105,7 +105,7 @@ export async function upload(router, table, key, source, options) {
   return (await router.write(patch(), hash, router.limit(options), id)).written;
 }
 
-/** @typedef {(at: number | undefined, from?: number) => Promise<HttpResponse>} Ask */
+/** @typedef {(at: ReadOptions["at"], from?: number) => Promise<HttpResponse>} Ask */
 
 /**
  * Gets the size from the first range, since HEAD omits it if `fetch` requests compression.
@@ -116,7 +116,7 @@ export async function download(router, table, key, options) {
   /** @type {Ask} */
   const ask = (at, from) => {
     const range = from === undefined ? undefined : `bytes=${from}-${from + CHUNK_BYTES - 1}`;
-    const headers = { "read-txclock": whole("at", at), range };
+    const headers = { "read-txclock": microsOf("at", at), range };
     const call = { method: "GET", path: `${table.path}?key=${spell(key)}`, headers };
     return router.ask(call, router.hashOf(table, key), router.limit(options));
   };

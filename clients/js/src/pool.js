@@ -157,7 +157,7 @@ export class Pool {
     }
     const token = (typeof this.#token === "function" ? this.#token() : this.#token)?.trim();
     const common = {
-      authorization: token ? `Bearer ${headerValue("token", token)}` : undefined,
+      authorization: token && !call.anonymous ? `Bearer ${headerValue("token", token)}` : undefined,
       "x-request-id": `${this.#name}-${++this.#number}`,
     };
     const controller = new AbortController();

@@ -2,14 +2,18 @@
 
 import { Invalid, Unusable, describe } from "./errors.js";
 import { query, textOf } from "./keys.js";
+import { decodeRow } from "./model.js";
 import { positive } from "./router.js";
-import { parseRow, whole } from "./values.js";
+import { microsOf, parseRow, whole } from "./values.js";
 
 /** @import { Router, TableName } from "./router.js" */
 /** @import { ReadOptions } from "./table.js" */
-/** @import { Row } from "./values.js" */
+/** @import { ExistingRow } from "./values.js" */
 
-/** @typedef {string | number | bigint | boolean} Term */
+/**
+ * A `Date` matches the ISO 8601 string as which it is stored.
+ * @typedef {string | number | bigint | boolean | Date} Term
+ */
 
 /**
  * @typedef {object} Terms
@@ -27,13 +31,14 @@ const PAGE_ROWS = 500;
 /** @param {unknown} value */
 function term(value) {
   if (typeof value === "string") return JSON.stringify(value);
+  if (value instanceof Date && value.toJSON()) return JSON.stringify(value);
   if (Number.isFinite(value) || ["bigint", "boolean"].includes(typeof value)) return String(value);
-  throw new Invalid(`an index key must be a string, number or boolean, but got ${String(value)}`);
+  throw new Invalid(`an index key must be a string, number, boolean or Date, not ${String(value)}`);
 }
 
 /**
  * The rows that an index finds, for `for await`. Each loop reads one snapshot.
- * @template [T=any]
+ * @template [R=ExistingRow] The type of the rows.
  */
 export class Query {
   #router;
@@ -56,7 +61,7 @@ export class Query {
       from: from === undefined ? undefined : term(from),
       to: to === undefined ? undefined : term(to),
       reverse: reverse ? "" : undefined,
-      until: whole("at", at),
+      until: microsOf("at", at),
       limit: Math.min(positive("limit", whole("limit", limit)), PAGE_ROWS),
     });
     this.#router = router;
@@ -72,7 +77,7 @@ export class Query {
     return rows;
   }
 
-  /** @returns {AsyncGenerator<Row<T>, void>} */
+  /** @returns {AsyncGenerator<R, void>} */
   async *[Symbol.asyncIterator]() {
     const [router, options] = [this.#router, this.#options];
     const headers = { accept: "application/x-ndjson" };
@@ -84,7 +89,7 @@ export class Query {
       const readTime = response.time("read-txclock");
       for (const line of textOf(response.body).split("\n").filter(Boolean)) {
         options.signal?.throwIfAborted();
-        yield rowIn(line, readTime);
+        yield /** @type {R} */ (await decodeRow(this.#table, rowIn(line, readTime)));
         if (--left === 0) return;
       }
       page = response.header("link")?.match(/\?([^>]*)>; *rel="next"/)?.[1];

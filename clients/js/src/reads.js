@@ -3,15 +3,16 @@
 import { knownFrom } from "./cache.js";
 import { Unusable, describe } from "./errors.js";
 import { query, rowMembers, spell, textOf, utf8 } from "./keys.js";
+import { decodeRow } from "./model.js";
 import { afterSeen } from "./router.js";
-import { Binary, RawJson, parseRow, partsOf, rowOf, whole } from "./values.js";
+import { Binary, RawJson, parseRow, partsOf, rowOf } from "./values.js";
 
 /** @import { HttpResponse } from "./response.js" */
 /** @import { Limit, Router, TableName } from "./router.js" */
-/** @import { Row, Version } from "./values.js" */
+/** @import { AnyRow, Version } from "./values.js" */
 
 /** @param {HttpResponse} response */
-function contentIn(response) {
+export function contentIn(response) {
   const type = response.header("content-type") ?? "application/json";
   if (type === "application/json") return new RawJson(textOf(response.body));
   return new Binary(response.body, type);
@@ -21,7 +22,7 @@ function contentIn(response) {
  * Reads a row, optionally at a timestamp.
  * @param {Router} router @param {TableName} table @param {Uint8Array} key
  * @param {number | undefined} at @param {Limit} limit
- * @returns {Promise<Version & {expiresIn?: number}>}
+ * @returns {Promise<Version>}
  */
 export async function read(router, table, key, at, limit) {
   let known = router.cache.get(table.name, key);
@@ -30,7 +31,7 @@ export async function read(router, table, key, at, limit) {
   }
   if (!known?.content || known.time > (at ?? Infinity)) known = undefined;
   for (;;) {
-    const headers = { "read-txclock": whole("at", at), "condition-txclock": known?.time };
+    const headers = { "read-txclock": at, "condition-txclock": known?.time };
     const call = { method: "GET", path: `${table.path}?key=${spell(key)}`, headers };
     const response = await router.ask(call, router.hashOf(table, key), limit);
     let content;
@@ -48,18 +49,22 @@ export async function read(router, table, key, at, limit) {
     }
     const [time, readTime] = [response.time("value-txclock"), response.time("read-txclock")];
     const [author, expiresIn] = [response.header("value-by"), response.number("expires-in")];
+    /** @type {Version} */
     const version = { content, time, readTime, ...(author && { author }) };
+    if (expiresIn !== undefined) version.expires = readTime + 1e6 * expiresIn;
     router.cache.put(table.name, key, version);
-    return expiresIn === undefined ? version : { ...version, expiresIn };
+    return version;
   }
 }
 
 /**
  * The newest version of a row among the cells of its group that have responded.
  * @template [T=any]
- * @typedef {object} Latest
- * @property {boolean} exists
- * @property {T | undefined} value
+ * @typedef {LatestInfo & ({exists: true, value: T} | {exists: false, value: undefined})} Latest
+ */
+
+/**
+ * @typedef {object} LatestInfo
  * @property {string | undefined} origin `TIMESTAMP@SITE` of the write or deletion, if one is known.
  * @property {string[]} missing The cells that have not responded. They may have a newer version.
  */
@@ -76,7 +81,7 @@ export async function readLatest(router, table, key, limit) {
     throw response.error();
   }
   const content = exists ? contentIn(response) : undefined;
-  const { value } = rowOf(key, { content, time: 0, readTime: 0 });
+  const { value } = await decodeRow(table, rowOf(key, { content, time: 0, readTime: 0 }));
   const missing = response.header("copies")?.match(/\w+(?==unreachable)/g) ?? [];
   return { exists, value, origin: response.header("origin-txclock"), missing };
 }
@@ -85,20 +90,21 @@ export async function readLatest(router, table, key, limit) {
  * Reads several rows from one snapshot.
  * @param {Router} router @param {[TableName, Uint8Array][]} rows
  * @param {number | undefined} at @param {Limit} limit
- * @returns {Promise<Row[]>}
+ * @returns {Promise<AnyRow[]>}
  */
 export async function readMany(router, rows, at, limit) {
   if (rows.length === 0) return [];
   const body = utf8(JSON.stringify(rows.map(([table, key]) => rowMembers(table.name, key))));
-  const headers = { "content-type": "application/json", "read-txclock": whole("at", at) };
+  const headers = { "content-type": "application/json", "read-txclock": at };
   const call = { method: "POST", path: "/batch-read", headers, body };
   const response = await router.ask(call, router.hashOf(...rows[0]), limit);
   if (response.status !== 200) throw response.error();
   const readTime = response.time("read-txclock");
+  let parsed;
   try {
     const parts = partsOf(textOf(response.body));
     if (parts.length !== rows.length) throw new Error("wrong number of rows");
-    return parts.map((part, index) => {
+    parsed = parts.map((part, index) => {
       const found = JSON.parse(part);
       if (found !== null) return parseRow(part, found, readTime);
       return rowOf(rows[index][1], { content: undefined, time: 0, readTime });
@@ -106,6 +112,7 @@ export async function readMany(router, rows, at, limit) {
   } catch (error) {
     throw new Unusable(`a peer sent an invalid list of rows: ${describe(error)}`);
   }
+  return Promise.all(parsed.map((row, index) => decodeRow(rows[index][0], row)));
 }
 
 /**

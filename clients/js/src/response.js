@@ -1,13 +1,14 @@
 // HTTP responses, and their classification for retries.
 
-import { Aborted, ChangeRefused, Collision, HistoryGone } from "./errors.js";
-import { Refused, Stale, Unusable } from "./errors.js";
+import { Aborted, AppFailed, AppRefused, ChangeRefused, Collision, Duplicate } from "./errors.js";
+import { HistoryGone, Refused, Stale, Unusable } from "./errors.js";
 import { textOf } from "./keys.js";
 
 /** @import { Refusal } from "./errors.js" */
 
 const PROBLEM = "urn:skein:problem:";
 const GROUP_REFUSALS = ["written-elsewhere", "in-group"];
+const APP_FAILURES = ["app-failed", "run-failed"];
 /** The cap on `Retry-After`. */
 const PAUSE_MAX = 5000;
 
@@ -22,6 +23,10 @@ export class HttpResponse {
     this.status = status;
     this.header = header;
     this.body = body;
+  }
+
+  get ok() {
+    return this.status >= 200 && this.status < 300;
   }
 
   /** A header that contains a number. @param {string} name */
@@ -68,17 +73,21 @@ export class HttpResponse {
    */
   verdict() {
     const { status } = this;
+    if (this.ok || status === 304) return "settled";
+    const { kind } = this.refusal();
+    // A handler chooses the status of its rejection, which may be 408 or 429.
+    if (kind === "app-refused") return "settled";
+    if (APP_FAILURES.includes(kind)) return "final";
     // These depend on one peer's catalog. Another peer may have accepted an earlier attempt.
-    if (status === 409 && GROUP_REFUSALS.includes(this.refusal().kind)) return "final";
-    if ((status >= 200 && status < 300) || [304, 409, 412, 422].includes(status)) return "settled";
+    if (status === 409 && GROUP_REFUSALS.includes(kind)) return "final";
+    if ([409, 412, 422].includes(status)) return "settled";
     // A write's recorded outcome, like a 409.
-    if (status === 404 && this.refusal().kind === "row-not-found") return "settled";
-    if (status === 415 && this.refusal().kind === "needs-json") return "settled";
+    if (status === 404 && kind === "row-not-found") return "settled";
+    if (status === 415 && kind === "needs-json") return "settled";
     if (status === 408 || status === 429) return "not-done";
     if (status < 500 || status === 501) return "final";
     if (![503, 504, 507].includes(status)) return "ambiguous";
     // Without a problem document the response is from a proxy, which cannot know.
-    const { kind } = this.refusal();
     if (kind === "" || kind === "outcome-unknown") return "ambiguous";
     return kind === "disk-full" ? "final" : "not-done";
   }
@@ -94,6 +103,9 @@ export class HttpResponse {
     const latest = this.number("value-txclock");
     if (refusal.kind === "stale" && latest !== undefined) return new Stale(refusal, latest);
     if (refusal.kind === "collision") return new Collision(refusal);
+    if (refusal.kind === "duplicate") return new Duplicate(refusal);
+    if (refusal.kind === "app-refused") return new AppRefused(refusal);
+    if (APP_FAILURES.includes(refusal.kind)) return new AppFailed(refusal);
     if (refusal.kind === "change-refused") return new ChangeRefused(refusal);
     if (refusal.kind === "transaction-aborted" && id) return new Aborted(refusal, id);
     if (refusal.kind === "history-gone") return new HistoryGone(refusal);

@@ -9,11 +9,13 @@
 import { Fault } from "./response.js";
 import { Cache } from "./cache.js";
 import { Aborted, Invalid, OutcomeUnknown, Unavailable, describe } from "./errors.js";
-import { randomId, rowHash } from "./hash.js";
+import { anchorOf, randomId, rowHash } from "./hash.js";
+import { findAdminPort } from "./ports.js";
 import { Topology } from "./topology.js";
 import { Backoff, Semaphore, now, sleep } from "./waiting.js";
 
 /** @import { HttpResponse } from "./response.js" */
+/** @import { Model } from "./model.js" */
 /** @import { Pool } from "./pool.js" */
 /** @import { Call } from "./transport.js" */
 
@@ -32,7 +34,10 @@ import { Backoff, Semaphore, now, sleep } from "./waiting.js";
  */
 
 /** @typedef {{deadline: number, signal: AbortSignal | undefined}} Limit */
-/** @typedef {{name: string, id: bigint | undefined, path: string}} TableName */
+/**
+ * @typedef {{name: string, id: bigint | undefined, path: string, model: Model | undefined}}
+ *   TableName
+ */
 
 /** The topology refresh intervals in ms: normally, and after a failure. */
 const REFRESH = 10_000;
@@ -68,6 +73,7 @@ export class Router {
   /** The highest version or read timestamp received. */
   seen = 0;
   #contacts;
+  #adminUrl;
   #permits;
   /** @type {string[]} */
   #spare = [];
@@ -80,10 +86,12 @@ export class Router {
   /**
    * @param {Pool} pool @param {string[]} contacts
    * @param {{timeout: number, attemptTimeout: number, requestsMax: number, cacheBytes: number}} set
+   * @param {string} [adminUrl]
    */
-  constructor(pool, contacts, set) {
+  constructor(pool, contacts, set, adminUrl) {
     this.pool = pool;
     this.#contacts = contacts;
+    this.#adminUrl = adminUrl;
     this.timeout = positive("timeout", set.timeout);
     this.attemptTimeout = positive("attemptTimeout", set.attemptTimeout);
     this.#permits = new Semaphore(positive("requestsMax", set.requestsMax));
@@ -140,12 +148,13 @@ export class Router {
     return [...new Set(known)].sort((a, b) => rests(a) - rests(b));
   }
 
-  /**
-   * Retries a read-only request until it gets a final response.
-   * @param {Call} call @param {number | undefined} hash @param {Limit} limit
-   */
-  ask(call, hash, limit) {
-    return this.#run(call, hash, limit, { ambiguous: false });
+  /** The commit timestamp of a transaction, or null. @param {string} id @param {Limit} limit */
+  async outcome(id, limit) {
+    const call = { method: "GET", path: "/tx-status", headers: { "transaction-id": checkId(id) } };
+    const response = await this.ask(call, anchorOf(id), limit);
+    if (response.status === 200) return response.time("value-txclock");
+    if (response.refusal().kind === "transaction-aborted") return null;
+    throw response.error();
   }
 
   /**
@@ -159,7 +168,7 @@ export class Router {
       const id = given === undefined ? randomId(hash) : checkId(given);
       // The caller may have sent its own ID before.
       const response = await this.#writeOnce(call, hash, limit, id, given !== undefined);
-      if (response.status >= 200 && response.status < 300) {
+      if (response.ok) {
         const time = response.number("value-txclock");
         if (time === undefined) throw new OutcomeUnknown(id, "the response has no Value-TxClock");
         return { written: { time, id }, body: response.body };
@@ -181,7 +190,7 @@ export class Router {
     const named = { "transaction-id": id };
     try {
       const write = { ...call, headers: { ...call.headers, ...named } };
-      const response = await this.#run(write, hash, limit, progress);
+      const response = await this.ask(write, hash, limit, progress);
       if (!progress.ambiguous || response.verdict() === "settled") return response;
       // The status query aborts an undecided write, which makes the rejection final.
       const question = { method: "GET", path: "/tx-status", headers: named };
@@ -195,30 +204,36 @@ export class Router {
   }
 
   /**
+   * Retries an idempotent request until it gets a final response.
    * @param {Call} call @param {number | undefined} hash @param {Limit} limit
    * @param {{ambiguous: boolean}} progress Notes whether an attempt may have been executed.
    */
-  async #run(call, hash, { deadline, signal }, progress) {
+  async ask(call, hash, { deadline, signal }, progress = { ambiguous: false }) {
     if (!(await this.#permits.acquire(deadline - now(), signal))) {
       this.pool.check(signal);
       throw new Unavailable("the client has too many requests in progress; raise requestsMax");
     }
+    const millisLeft = () => Math.max(0, Math.min(deadline - now(), this.attemptTimeout));
     try {
       let [tried, last] = [0, "timed out before the first attempt"];
       for (const backoff = new Backoff(); ; ) {
         let pause = backoff.next();
         const lasting = [];
-        const order = this.order(hash);
+        const order = call.admin && this.#adminUrl ? [this.#adminUrl] : this.order(hash);
         for (const address of order) {
-          const millis = Math.min(deadline - now(), this.attemptTimeout);
-          if (millis <= 0) break;
+          if (millisLeft() <= 0) break;
           tried++;
           try {
-            const response = await this.pool.fetch(address, call, millis, signal);
+            const target = call.admin
+              ? (this.#adminUrl ?? (await findAdminPort(this.pool, address, millisLeft, signal)))
+              : address;
+            const response = await this.pool.fetch(target, call, millisLeft(), signal);
             this.#saw(response);
             const verdict = response.verdict();
             if (verdict === "settled" || verdict === "final") return response;
             progress.ambiguous ||= verdict === "ambiguous";
+            // A schema change returns this error after it has been applied.
+            if (call.admin) progress.ambiguous ||= response.refusal().kind === "index-building";
             pause = Math.max(pause, response.pause());
             last = `${address}: ${response.error().message}`;
           } catch (fault) {

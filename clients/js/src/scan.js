@@ -4,19 +4,20 @@
 import { Fault } from "./response.js";
 import { Invalid, Unavailable, describe } from "./errors.js";
 import { bounds, compare, keyBytes, query } from "./keys.js";
+import { decodeRow } from "./model.js";
 import { settledTime } from "./reads.js";
 import { positive } from "./router.js";
-import { parseRow, whole } from "./values.js";
+import { microsOf, parseRow, whole } from "./values.js";
 import { Backoff, now, onAbort, sleep } from "./waiting.js";
 
 /** @import { Key, Range } from "./keys.js" */
 /** @import { CallOptions, Router, TableName } from "./router.js" */
-/** @import { Row } from "./values.js" */
+/** @import { AnyRow, ExistingRow, Row, Timestamp } from "./values.js" */
 
 /**
  * @typedef {object} Selection
- * @property {number} [at] The timestamp of the snapshot; by default now.
- * @property {number} [since] Only versions after this timestamp.
+ * @property {Timestamp} [at] The timestamp of the snapshot; by default now.
+ * @property {Timestamp} [since] Only versions after this timestamp.
  * @property {"latest" | "between" | "through"} [pick] `between` returns all versions and deletions
  *   after `since`. `through` adds the version of each row at `since`.
  * @property {boolean} [reverse] The highest key comes first. Only for `latest`.
@@ -30,6 +31,16 @@ import { Backoff, now, onAbort, sleep } from "./waiting.js";
 /**
  * In a scan, `timeout` limits how long a slice may take without returning a row.
  * @typedef {Range & Selection & CallOptions} ScanOptions
+ */
+
+/**
+ * The type of the rows that a scan with the options `O` returns.
+ * @template T
+ * @template {Key} K
+ * @template O
+ * @typedef {O[keyof O & "pick"] extends "latest" | undefined
+ *   ? ExistingRow<O[keyof O & "keysOnly"] extends false | undefined ? T : T | undefined, K>
+ *   : Row<T, K>} ScannedRow
  */
 
 const SLICES_MAX = 1024;
@@ -65,7 +76,7 @@ async function* merge(sources) {
 /**
  * The rows of one snapshot, for `for await`. Leaving the loop ends the scan. Another loop reads the
  * same snapshot again.
- * @template [T=any]
+ * @template [R=ExistingRow] The type of the rows.
  */
 export class Scan {
   #router;
@@ -90,10 +101,10 @@ export class Scan {
     }
     this.#router = router;
     this.#table = table;
-    this.#options = { ...options, since: whole("since", options.since) };
+    this.#options = { ...options, since: microsOf("since", options.since) };
     this.#range = bounds(options);
     /** The timestamp of the snapshot, once the loop has begun. @type {number | undefined} */
-    this.time = whole("at", options.at);
+    this.time = microsOf("at", options.at);
   }
 
   /** All rows. */
@@ -103,7 +114,7 @@ export class Scan {
     return rows;
   }
 
-  /** @returns {AsyncGenerator<Row<T>, void>} */
+  /** @returns {AsyncGenerator<R, void>} */
   async *[Symbol.asyncIterator]() {
     const [router, options] = [this.#router, this.#options];
     const { signal, slices = 1, since } = options;
@@ -120,7 +131,7 @@ export class Scan {
       for await (const rows of merge(sources)) {
         for (const row of rows) {
           signal?.throwIfAborted();
-          yield row;
+          yield /** @type {R} */ (this.#table.model ? await decodeRow(this.#table, row) : row);
           if (--left === 0) return;
         }
       }
@@ -131,7 +142,7 @@ export class Scan {
     }
   }
 
-  /** @param {number} slice @param {AbortSignal} signal @returns {AsyncGenerator<Row[], void>} */
+  /** @param {number} slice @param {AbortSignal} signal @returns {AsyncGenerator<AnyRow[], void>} */
   async *#slice(slice, signal) {
     const router = this.#router;
     const { slices = 1, timeout = router.timeout, keysOnly } = this.#options;
@@ -208,7 +219,7 @@ export class Scan {
     });
   }
 
-  /** @param {Row} row @param {{key: Key, time: number}} last */
+  /** @param {AnyRow} row @param {{key: Key, time: number}} last */
   #follows(row, last) {
     const order = compare(keyBytes(row.key), keyBytes(last.key));
     if (this.#options.reverse) return order < 0;

@@ -3,20 +3,25 @@
 import { Invalid, OutcomeUnknown, Unusable } from "./errors.js";
 import { bounds, keyBytes, query, rangeOfKey, spell, textOf, utf8 } from "./keys.js";
 import { download, upload } from "./large.js";
+import { Lock } from "./lock.js";
+import { checkModel, decodeRow, encodeValue } from "./model.js";
 import { Query } from "./query.js";
 import { read, readLatest, readMany, settledTime } from "./reads.js";
 import { Scan } from "./scan.js";
-import { Binary, checkOptions, conditionOf, contentOf, headerValue } from "./values.js";
-import { checkReadOptions, mergePatchOf, patchOf, rowOf, suffixOf, whole } from "./values.js";
+import { createIndex, dropIndex } from "./schema.js";
+import { Binary, bodyOf, checkOptions, checkReadOptions, conditionOf, expiryOf } from "./values.js";
+import { mergePatchOf, microsOf, patchOf, rowOf, suffixOf, whole } from "./values.js";
 import { Watch } from "./watch.js";
 
 /** @import { Key, Range } from "./keys.js" */
 /** @import { Download, Source, UploadOptions } from "./large.js" */
+/** @import { LockOptions } from "./lock.js" */
+/** @import { Model } from "./model.js" */
 /** @import { QueryOptions } from "./query.js" */
 /** @import { Latest } from "./reads.js" */
 /** @import { CallOptions, Router } from "./router.js" */
-/** @import { ScanOptions } from "./scan.js" */
-/** @import { Content, RawJson, Row } from "./values.js" */
+/** @import { ScanOptions, ScannedRow } from "./scan.js" */
+/** @import { Content, ExistingRow, RawJson, Row, Timestamp } from "./values.js" */
 /** @import { WatchOptions } from "./watch.js" */
 
 /**
@@ -29,8 +34,8 @@ import { Watch } from "./watch.js";
 
 /**
  * @typedef {object} Expiry
- * @property {string | number} [expires] The TTL: seconds, or a string such as `"30m"`, `"30m idle"`
- *   or `"never"`.
+ * @property {string | number | Date} [expires] The expiry time, or the TTL: seconds, or a string
+ *   such as `"30m"`, `"30m idle"` or `"never"`.
  */
 
 /**
@@ -46,7 +51,8 @@ import { Watch } from "./watch.js";
  */
 
 /** @typedef {CallOptions & Conditions & Expiry} WriteOptions */
-/** @typedef {CallOptions & {at?: number}} ReadOptions */
+/** @typedef {CallOptions & {at?: Timestamp}} ReadOptions */
+/** @typedef {Table<any, any, any>} AnyTable */
 
 const RANGE = ["from", "to", "prefix"];
 
@@ -61,15 +67,22 @@ function idOf(name) {
 }
 
 /**
- * A table whose values have the type `T`. The client does not check that type.
- * @template [T=any]
+ * A table. Only a model checks the values at run time, and nothing checks the keys.
+ * @template [T=any] The type of the values.
+ * @template {Key} [K=string] The type of the keys. Use `Key` if some are not UTF-8.
+ * @template [Input=T] What the model accepts in writes, in addition to `T`.
  */
 export class Table {
   #router;
 
-  /** Use `db.table`. @param {Router} router @param {string | number | bigint} name */
-  constructor(router, name) {
+  /**
+   * Use `db.table`.
+   * @param {Router} router @param {string | number | bigint} name @param {Model} [model]
+   */
+  constructor(router, name, model) {
     this.#router = router;
+    /** The validator of the values. @readonly */
+    this.model = checkModel(model);
     /** The ID, if the table was not given by name. @readonly */
     this.id = idOf(name);
     /** The name, or the ID in hexadecimal. @readonly */
@@ -80,17 +93,18 @@ export class Table {
 
   /**
    * Reads a row, optionally at the timestamp `at`. A missing row is not an error.
-   * @param {Key} key @param {ReadOptions} [options] @returns {Promise<Row<T>>}
+   * @param {K} key @param {ReadOptions} [options] @returns {Promise<Row<T, K>>}
    */
   async get(key, options = {}) {
     checkReadOptions(options);
-    const [router, bytes] = [this.#router, keyBytes(key)];
-    return rowOf(bytes, await read(router, this, bytes, options.at, router.limit(options)));
+    const [router, bytes, at] = [this.#router, keyBytes(key), microsOf("at", options.at)];
+    const version = await read(router, this, bytes, at, router.limit(options));
+    return decodeRow(this, rowOf(bytes, version));
   }
 
   /**
    * Returns the newest version in the row's replication group, waiting up to 3 s.
-   * @param {Key} key @param {CallOptions} [options] @returns {Promise<Latest<T>>}
+   * @param {K} key @param {CallOptions} [options] @returns {Promise<Latest<T>>}
    */
   async latest(key, options = {}) {
     checkOptions(options, "signal", "timeout");
@@ -99,34 +113,35 @@ export class Table {
 
   /**
    * Reads several rows from one snapshot, and returns them in the order of the keys.
-   * @param {Key[]} keys @param {ReadOptions} [options] @returns {Promise<Row<T>[]>}
+   * @param {K[]} keys @param {ReadOptions} [options] @returns {Promise<Row<T, K>[]>}
    */
   async getMany(keys, options = {}) {
     checkReadOptions(options);
-    /** @type {[Table, Uint8Array][]} */
+    /** @type {[AnyTable, Uint8Array][]} */
     const rows = keys.map((key) => [this, keyBytes(key)]);
-    return readMany(this.#router, rows, options.at, this.#router.limit(options));
+    return readMany(this.#router, rows, microsOf("at", options.at), this.#router.limit(options));
   }
 
   /**
    * Creates or replaces a row.
-   * @param {Key} key @param {T | RawJson} value @param {WriteOptions} [options]
+   * @param {K} key @param {T | Input | RawJson} value @param {WriteOptions} [options]
    */
   async put(key, value, options = {}) {
-    return this.#replace("PUT", key, contentOf(value), options);
+    return this.#replace("PUT", key, encodeValue(this, value), options);
   }
 
   /**
    * Creates a row, or throws `Collision` if it exists.
-   * @param {Key} key @param {T | RawJson} value @param {Omit<WriteOptions, "unchanged">} [options]
+   * @param {K} key @param {T | Input | RawJson} value
+   * @param {Omit<WriteOptions, "unchanged">} [options]
    */
   async create(key, value, options = {}) {
-    return this.#replace("POST", key, contentOf(value), options);
+    return this.#replace("POST", key, encodeValue(this, value), options);
   }
 
   /**
    * Deletes a row. A missing row is not an error.
-   * @param {Key} key @param {CallOptions & Conditions} [options]
+   * @param {K} key @param {CallOptions & Conditions} [options]
    */
   async delete(key, options = {}) {
     return this.#replace("DELETE", key, undefined, options);
@@ -136,7 +151,7 @@ export class Table {
    * Atomically adds to an integer, and returns the sum. A missing row counts as 0. Pass a bigint to
    * get a bigint, which is exact beyond 53 bits.
    * @template {number | bigint} N
-   * @param {Key} key @param {N} by @param {WriteOptions & AddOptions & Creation} [options]
+   * @param {K} key @param {N} by @param {WriteOptions & AddOptions & Creation} [options]
    * @returns {Promise<N extends bigint ? bigint : number>}
    */
   async add(key, by, options = {}) {
@@ -155,7 +170,7 @@ export class Table {
 
   /**
    * Replaces the fields that the patch names, and removes those that are null (RFC 7396).
-   * @param {Key} key @param {object} patch @param {WriteOptions & Creation} [options]
+   * @param {K} key @param {object} patch @param {WriteOptions & Creation} [options]
    */
   async patch(key, patch, options = {}) {
     const body = new Binary(utf8(mergePatchOf(patch).text), "application/merge-patch+json");
@@ -165,7 +180,7 @@ export class Table {
 
   /**
    * Applies all steps of a JSON Patch (RFC 6902), or throws `ChangeRefused`.
-   * @param {Key} key @param {object[] | RawJson} steps @param {WriteOptions} [options]
+   * @param {K} key @param {object[] | RawJson} steps @param {WriteOptions} [options]
    */
   async jsonPatch(key, steps, options = {}) {
     const body = new Binary(utf8(patchOf(steps).text), "application/json-patch+json");
@@ -174,7 +189,7 @@ export class Table {
 
   /**
    * Appends bytes to a value that is not JSON.
-   * @param {Key} key @param {Uint8Array | Binary} bytes @param {WriteOptions} [options]
+   * @param {K} key @param {Uint8Array | Binary} bytes @param {WriteOptions} [options]
    */
   async append(key, bytes, options = {}) {
     const body = suffixOf(bytes);
@@ -183,7 +198,7 @@ export class Table {
 
   /**
    * Writes a value of up to 16 GiB. The row keeps its old value until the new one is complete.
-   * @param {Key} key @param {Source} source @param {UploadOptions} [options]
+   * @param {K} key @param {Source} source @param {UploadOptions} [options]
    */
   async upload(key, source, options = {}) {
     return upload(this.#router, this, keyBytes(key), source, options);
@@ -192,7 +207,7 @@ export class Table {
   /**
    * Opens a value of any size, or returns undefined if there is none. If the row is overwritten,
    * the version must stay in the history until it has been read. `timeout` applies per 4 MiB.
-   * @param {Key} key @param {ReadOptions} [options] @returns {Promise<Download | undefined>}
+   * @param {K} key @param {ReadOptions} [options] @returns {Promise<Download | undefined>}
    */
   async download(key, options = {}) {
     checkReadOptions(options);
@@ -201,15 +216,20 @@ export class Table {
 
   /**
    * Returns matching rows in index order. Waits if the index is being built.
-   * @param {string} index @param {QueryOptions} [options] @returns {Query<T>}
+   * @param {string} index @param {QueryOptions} [options] @returns {Query<ExistingRow<T, K>>}
    */
   query(index, options = {}) {
     checkReadOptions(options, "is", "from", "to", "reverse", "limit");
     return new Query(this.#router, this, index, options);
   }
 
-  /** The rows of one snapshot. @param {ScanOptions} [options] @returns {Scan<T>} */
-  scan(options = {}) {
+  /**
+   * The rows of one snapshot.
+   * @template {ScanOptions} [O={}]
+   * @param {O & Record<Exclude<keyof O, keyof ScanOptions>, never>} [options]
+   * @returns {Scan<ScannedRow<T, K, O>>}
+   */
+  scan(options = /** @type {any} */ ({})) {
     const selection = ["since", "pick", "reverse", "slices", "limit", "keysOnly", "params"];
     checkReadOptions(options, ...RANGE, ...selection);
     return new Scan(this.#router, this, options);
@@ -217,8 +237,9 @@ export class Table {
 
   /**
    * The versions of a row, newest first. A deletion has `exists: false`.
-   * @param {Key} key
+   * @param {K} key
    * @param {Pick<ScanOptions, "since" | "at" | "limit" | "params"> & CallOptions} [options]
+   * @returns {Scan<Row<T, K>>}
    */
   history(key, options = {}) {
     return this.scan({ ...options, ...rangeOfKey(key), pick: "between" });
@@ -228,7 +249,7 @@ export class Table {
   async count(options = {}) {
     checkReadOptions(options, ...RANGE);
     const { start, end } = bounds(options);
-    const params = query({ count: "", key: start, end, until: whole("at", options.at) });
+    const params = query({ count: "", key: start, end, until: microsOf("at", options.at) });
     const call = { method: "GET", path: `${this.path}?${params}` };
     const response = await this.#router.ask(call, undefined, this.#router.limit(options));
     if (response.status !== 200) throw response.error();
@@ -243,7 +264,7 @@ export class Table {
     return settledTime(this.#router, this, new Uint8Array(), this.#router.limit(options));
   }
 
-  /** Streams every change exactly once. @param {WatchOptions} [options] @returns {Watch<T>} */
+  /** Streams every change exactly once. @param {WatchOptions} [options] @returns {Watch<T, K>} */
   watch(options = {}) {
     const following = ["since", "onBreak", "bufferBytes", "params"];
     checkOptions(options, ...RANGE, ...following, "signal", "timeout");
@@ -251,14 +272,39 @@ export class Table {
   }
 
   /**
-   * @param {string} method @param {Key} key @param {Content | undefined} content
+   * Creates an index, unless an identical one exists, and waits until it can be queried. Throws
+   * `IndexNotReady` if the timeout expires, or if rows such as duplicates block the build.
+   * @param {string} name @param {string} pointer A JSON Pointer, such as `/address/city`.
+   * @param {CallOptions & {unique?: boolean}} [options]
+   */
+  createIndex(name, pointer, options = {}) {
+    return createIndex(this.#router, this, name, pointer, options);
+  }
+
+  /**
+   * Drops an index, and returns whether it existed.
+   * @param {string} name @param {CallOptions} [options]
+   */
+  dropIndex(name, options = {}) {
+    return dropIndex(this.#router, this, name, options);
+  }
+
+  /**
+   * Acquires a lock, which is stored as the row `key`, or throws `LockTimeout`.
+   * @param {K} key @param {LockOptions} options @returns {Promise<Lock>}
+   */
+  async lock(key, options) {
+    return Lock.acquire(this.#router, this, keyBytes(key), options);
+  }
+
+  /**
+   * @param {string} method @param {K} key @param {Content | Promise<Content> | undefined} encoded
    * @param {WriteOptions} options
    */
-  async #replace(method, key, content, options) {
-    const bytes = keyBytes(key);
-    const isJson = content && !(content instanceof Binary);
-    const body = isJson ? new Binary(utf8(content.text), "application/json") : content;
-    const { written } = await this.#write(method, bytes, {}, options, body);
+  async #replace(method, key, encoded, options) {
+    // Without a model, the request joins the queue immediately, ahead of later calls.
+    const [bytes, content] = [keyBytes(key), encoded instanceof Promise ? await encoded : encoded];
+    const { written } = await this.#write(method, bytes, {}, options, content && bodyOf(content));
     this.#router.cache.wrote(this.name, bytes, content, written.time);
     return written;
   }
@@ -273,7 +319,7 @@ export class Table {
     const headers = {
       "content-type": body?.contentType,
       "condition-txclock": conditionOf(options),
-      "expires-in": expires === undefined ? undefined : headerValue("expiry", expires),
+      "expires-in": expiryOf(expires),
     };
     const path = `${this.path}?${query({ key, ...params })}`;
     const [router, call] = [this.#router, { method, path, headers, body: body?.bytes }];

@@ -11,15 +11,16 @@ import { checkTable, commit } from "./batch.js";
 import { knownFrom } from "./cache.js";
 import { Collision, Contention, HistoryGone, Invalid, Stale } from "./errors.js";
 import { keyBytes, rowName } from "./keys.js";
+import { decodeRow, encodeValue } from "./model.js";
 import { read, settledTime } from "./reads.js";
 import { afterSeen, positive } from "./router.js";
-import { checkOptions, contentOf, rowOf } from "./values.js";
+import { checkOptions, expiryOf, rowOf } from "./values.js";
 import { Backoff, now, sleep } from "./waiting.js";
 
 /** @import { Op } from "./batch.js" */
 /** @import { Key } from "./keys.js" */
 /** @import { CallOptions, Limit, Router, TableName } from "./router.js" */
-/** @import { Expiry, Table } from "./table.js" */
+/** @import { AnyTable, Expiry, Table } from "./table.js" */
 /** @import { RawJson, Row, Version } from "./values.js" */
 
 /**
@@ -72,7 +73,7 @@ export class Run {
     this.#checkOpen();
     const name = rowName(table.name, key);
     const own = this.#writes.get(name);
-    if (own) return { content: own.content, time: 0, readTime: this.#span?.to ?? 0 };
+    if (own) return { content: await own.content, time: 0, readTime: this.#span?.to ?? 0 };
     // If the first read fails, its caller gets the error, and another read takes its place.
     while (this.#first) await this.#first.catch(() => {});
     const known = this.#reads.get(name);
@@ -214,41 +215,46 @@ export class Transaction {
   /**
    * Reads a row. The transaction's own writes have timestamp 0.
    * @template T
-   * @param {Table<T>} table @param {Key} key @returns {Promise<Row<T>>}
+   * @template {Key} K
+   * @param {Table<T, K, any>} table @param {NoInfer<K>} key @returns {Promise<Row<T, K>>}
    */
   async get(table, key) {
     const bytes = keyBytes(key);
-    return rowOf(bytes, await this.#run.get(checkTable(table), bytes));
+    return decodeRow(table, rowOf(bytes, await this.#run.get(checkTable(table), bytes)));
   }
 
   /**
    * Writes a row if the transaction commits.
-   * @template T
-   * @param {Table<T>} table @param {Key} key @param {NoInfer<T> | RawJson} value
-   * @param {Expiry} [options]
+   * @template T, Input
+   * @template {Key} K
+   * @param {Table<T, K, Input>} table @param {NoInfer<K>} key
+   * @param {NoInfer<T | Input> | RawJson} value @param {Expiry} [options]
    */
   put(table, key, value, options = {}) {
-    const { expires } = checkOptions(options, "expires");
-    this.#write("update", table, key, { content: contentOf(value), expires });
+    const expires = expiryOf(checkOptions(options, "expires").expires);
+    const content = encodeValue(checkTable(table), value);
+    this.#write("update", table, key, { content, expires });
   }
 
   /**
    * Writes a row that must have no value. Otherwise the transaction throws `Collision`.
-   * @template T
-   * @param {Table<T>} table @param {Key} key @param {NoInfer<T> | RawJson} value
-   * @param {Expiry} [options]
+   * @template T, Input
+   * @template {Key} K
+   * @param {Table<T, K, Input>} table @param {NoInfer<K>} key
+   * @param {NoInfer<T | Input> | RawJson} value @param {Expiry} [options]
    */
   create(table, key, value, options = {}) {
-    const { expires } = checkOptions(options, "expires");
-    this.#write("create", table, key, { content: contentOf(value), expires });
+    const expires = expiryOf(checkOptions(options, "expires").expires);
+    const content = encodeValue(checkTable(table), value);
+    this.#write("create", table, key, { content, expires });
   }
 
-  /** Deletes a row if the transaction commits. @param {Table} table @param {Key} key */
+  /** Deletes a row if the transaction commits. @param {AnyTable} table @param {Key} key */
   delete(table, key) {
     this.#write("delete", table, key, {});
   }
 
-  /** @param {string} op @param {Table} table @param {Key} key @param {Partial<Op>} rest */
+  /** @param {string} op @param {AnyTable} table @param {Key} key @param {Partial<Op>} rest */
   #write(op, table, key, rest) {
     this.#run.write({ ...rest, op, table: checkTable(table), key: keyBytes(key) });
   }

@@ -15,6 +15,8 @@ import { onAbort } from "./waiting.js";
  * @property {string} path With the query.
  * @property {Record<string, string | number | undefined>} [headers]
  * @property {Uint8Array} [body]
+ * @property {boolean} [admin] Whether the request is for the admin port.
+ * @property {boolean} [anonymous] Omits the token and the handshake, for an unverified address.
  */
 
 /**
@@ -94,6 +96,7 @@ export function fetchTransport(fetch) {
 
   return {
     async send(address, call, signal, greet) {
+      if (call.anonymous) return exchange(address, call, signal);
       if (!greeted.has(address)) await greet((hello) => exchange(address, hello, signal));
       greeted.add(address);
       return exchange(address, call, signal);
@@ -193,6 +196,11 @@ export function nodeTransport(tls, ca) {
 
   return {
     async send(address, call, signal, greet) {
+      if (call.anonymous) {
+        // This connection has had no handshake, so it must not be reused.
+        const agent = new http.Agent(settings);
+        return exchange({ agent }, address, call, signal, () => agent.destroy());
+      }
       for (;;) {
         const known = idle.get(address)?.pop();
         if (known && !known.socket?.writable) continue;

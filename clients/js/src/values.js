@@ -1,24 +1,39 @@
 // Values, rows and their wire formats.
 
 import { Decode, Invalid, describe } from "./errors.js";
-import { fromBase64, keyOf } from "./keys.js";
+import { fromBase64, keyOf, utf8 } from "./keys.js";
 
 /** @import { Key } from "./keys.js" */
 
+/** Microseconds since 1970, or a `Date`. @typedef {number | Date} Timestamp */
+
 /**
- * The state of a row at a timestamp.
+ * The state of a row at a timestamp. Testing `exists` narrows the type of `value`.
  * @template [T=any]
- * @typedef {object} Row
- * @property {Key} key A string if the key is UTF-8, else its bytes.
- * @property {boolean} exists Whether the row has a value.
- * @property {T | undefined} value Parsed JSON, or a `Binary` for any other media type. In a list
- *   of rows, a value above 16 MiB is a `Large`.
+ * @template {Key} [K=string]
+ * @typedef {ExistingRow<T, K> | (RowInfo<K> & {exists: false, value: undefined})} Row
+ */
+
+/**
+ * A row that has a value: parsed JSON, or a `Binary` for any other media type. In a list of rows, a
+ * value above 16 MiB is a `Large`.
+ * @template [T=any]
+ * @template {Key} [K=string]
+ * @typedef {RowInfo<K> & {exists: true, value: T}} ExistingRow
+ */
+
+/** @typedef {Row<any, any>} AnyRow */
+
+/**
+ * @template {Key} K
+ * @typedef {object} RowInfo
+ * @property {K | (K extends string ? never : string)} key A string if it is UTF-8, else bytes.
  * @property {string | undefined} text The JSON as it is stored, with all digits of its numbers.
  * @property {number} time When the value was written or deleted, in µs since 1970; else 0.
  * @property {number} readTime The row is known to be in this state up to this timestamp.
  * @property {string} [author] The user that wrote this version, if the cell has users.
- * @property {number} [expiresIn] After `get`: the remaining TTL in seconds.
- * @property {number} [expires] In a list of rows: the expiry timestamp, in µs since 1970.
+ * @property {number} [expires] The expiry timestamp, in µs since 1970. After `get`, it is rounded
+ *   up by less than a second.
  * @property {number} [idle] In a list of rows: the sliding TTL in seconds.
  * @property {number} [clipped] The full size of a value that the parameter `clip` has shortened.
  */
@@ -32,6 +47,7 @@ import { fromBase64, keyOf } from "./keys.js";
  * @property {number} time
  * @property {number} readTime
  * @property {string} [author]
+ * @property {number} [expires]
  */
 
 /** JSON text that is stored as it is, for example to keep numbers of more than 53 bits. */
@@ -65,8 +81,12 @@ export class Large {
   }
 }
 
-/** Rejects what `JSON.stringify` would silently corrupt. @param {string} _ @param {unknown} part */
-function faithful(_, part) {
+/**
+ * Rejects what `JSON.stringify` would silently corrupt.
+ * @this {any} @param {string} field @param {unknown} part
+ */
+function faithful(field, part) {
+  if (part === null && this[field] instanceof Date) throw new Error("it contains an invalid Date");
   if (typeof part === "number" && !Number.isFinite(part)) throw new Error(`it contains ${part}`);
   if (typeof part === "bigint") throw new Error("it contains a bigint; write it as RawJson");
   if (typeof part !== "object" || part === null) return part;
@@ -150,15 +170,45 @@ export function conditionOf({ unchanged }) {
   throw new Invalid("unchanged must be a row that was read, or a timestamp");
 }
 
-/** @param {Uint8Array} key @param {Version} version @returns {Row} */
+/** Converts a timestamp to microseconds. @param {string} what @param {Timestamp} [time] */
+export function microsOf(what, time) {
+  if (!(time instanceof Date)) return whole(what, time);
+  const micros = 1000 * time.getTime();
+  if (micros >= 0 && Number.isSafeInteger(micros)) return micros;
+  throw new Invalid(`${what} must be a valid Date between 1970 and 2255, but got ${time}`);
+}
+
+/** The value of `Expires-In`. @param {string | number | Date} [expires] */
+export function expiryOf(expires) {
+  if (expires instanceof Date) return `until ${microsOf("expires", expires)}`;
+  return expires === undefined ? undefined : headerValue("expiry", expires);
+}
+
+/** @type {Record<string, number>} */
+const UNIT_SECONDS = { "": 1, s: 1, m: 60, h: 3600, d: 86_400, w: 604_800 };
+
+/** Parses a duration such as `90` or `30m`, or returns undefined. @param {string} text */
+export function secondsOf(text) {
+  const match = /^(\d+)([smhdw]?)$/.exec(text);
+  return match ? Number(match[1]) * UNIT_SECONDS[match[2]] : undefined;
+}
+
+/** The body of a request. @param {Content} content */
+export const bodyOf = (content) =>
+  content instanceof Binary ? content : new Binary(utf8(content.text), "application/json");
+
+/** @param {Uint8Array} key @param {Version} version @returns {AnyRow} */
 export function rowOf(key, { content, ...rest }) {
-  const row = { key: keyOf(key), exists: content !== undefined, ...rest };
-  if (!(content instanceof RawJson)) {
-    const value = content && new Binary(content.bytes.slice(), content.contentType);
-    return { ...row, value, text: undefined };
-  }
+  const text = content instanceof RawJson ? content.text : undefined;
+  const value = content && valueOf(content);
+  return { key: keyOf(key), exists: content !== undefined, ...rest, value, text };
+}
+
+/** Parses or copies stored content. @param {Content} content @returns {any} */
+export function valueOf(content) {
+  if (content instanceof Binary) return new Binary(content.bytes.slice(), content.contentType);
   try {
-    return { ...row, value: JSON.parse(content.text), text: content.text };
+    return JSON.parse(content.text);
   } catch (error) {
     throw new Decode(`the value is not JSON: ${describe(error)}`);
   }
@@ -189,7 +239,7 @@ export function partsOf(json) {
  * @param {number} [readTime] The timestamp of the snapshot. Without it the line is one of several
  *   versions, which may be deletions.
  * @param {boolean} [keysOnly]
- * @returns {Row}
+ * @returns {AnyRow}
  */
 export function parseRow(line, found, readTime, keysOnly = false) {
   const { time, clipped } = found;
@@ -199,7 +249,7 @@ export function parseRow(line, found, readTime, keysOnly = false) {
     throw new Error("a row lacks its key, timestamp or value");
   }
   const exists = found.value !== null || found.exists === true || readTime !== undefined;
-  /** @type {Row} */
+  /** @type {AnyRow} */
   const row = { key, exists, value: undefined, text: undefined, time, readTime: readTime ?? time };
   if (found.large) {
     row.value = new Large(clipped, found.value.contentType);

@@ -4,18 +4,19 @@
 import { Fault } from "./response.js";
 import { WatchCut, describe } from "./errors.js";
 import { bounds, query } from "./keys.js";
+import { decodeRow } from "./model.js";
 import { settledTime } from "./reads.js";
-import { parseRow, whole } from "./values.js";
+import { microsOf, parseRow } from "./values.js";
 import { Backoff, sleep } from "./waiting.js";
 
-/** @import { Range } from "./keys.js" */
+/** @import { Key, Range } from "./keys.js" */
 /** @import { CallOptions, Router, TableName } from "./router.js" */
-/** @import { Row } from "./values.js" */
+/** @import { AnyRow, Row, Timestamp } from "./values.js" */
 
 /**
  * @typedef {object} Following
- * @property {number} [since] Only changes after this timestamp. With 0, existing rows come first.
- *   The default is the moment at which the loop begins.
+ * @property {Timestamp} [since] Only changes after this timestamp. With 0, existing rows come
+ *   first. The default is the moment at which the loop begins.
  * @property {(why: string) => void} [onBreak] Called each time the watch has to reconnect.
  * @property {number} [bufferBytes] The buffer limit for changes awaiting a closed timestamp; 256
  *   MiB by default. Exceeding it throws `WatchCut`.
@@ -31,13 +32,14 @@ import { Backoff, sleep } from "./waiting.js";
  * A new version of a row. A deletion has `exists: false`. A later watch from `closed` misses
  * nothing that follows this change.
  * @template [T=any]
- * @typedef {Row<T> & {closed: number}} Change
+ * @template {Key} [K=string]
+ * @typedef {Row<T, K> & {closed: number}} Change
  */
 
 /** A peer sends a line every second, unless a cohort has no leader. */
 const SILENCE = 15_000;
 
-/** @param {string} line @returns {Row | number} A change or a closed timestamp. */
+/** @param {string} line @returns {AnyRow | number} A change or a closed timestamp. */
 function parseLine(line) {
   try {
     const found = JSON.parse(line);
@@ -51,6 +53,7 @@ function parseLine(line) {
 /**
  * The changes of a table, for `for await`. Leaving the loop or aborting the signal ends the watch.
  * @template [T=any]
+ * @template {Key} [K=string]
  */
 export class Watch {
   #router;
@@ -65,11 +68,11 @@ export class Watch {
   constructor(router, table, options) {
     this.#router = router;
     this.#table = table;
-    this.#options = { ...options, since: whole("since", options.since) };
+    this.#options = { ...options, since: microsOf("since", options.since) };
     this.#range = bounds(options);
   }
 
-  /** @returns {AsyncGenerator<Change<T>, void>} */
+  /** @returns {AsyncGenerator<Change<T, K>, void>} */
   async *[Symbol.asyncIterator]() {
     for await (const { since, closed, rows } of this.batches()) {
       for (const [index, row] of rows.entries()) {
@@ -82,7 +85,7 @@ export class Watch {
   /**
    * Yields batches of changes after `since` and up to `closed`, never splitting a transaction.
    * Empty batches arrive about once a second.
-   * @returns {AsyncGenerator<{since: number, closed: number, rows: Row<T>[]}, void>}
+   * @returns {AsyncGenerator<{since: number, closed: number, rows: Row<T, K>[]}, void>}
    */
   async *batches() {
     const [router, table, options] = [this.#router, this.#table, this.#options];
@@ -99,7 +102,7 @@ export class Watch {
       const address = order[tried && Math.floor(Math.random() * order.length)];
       const path = `${table.path}?${query({ ...params, watch: "", key: start, end, since, tableId })}`;
       try {
-        /** @type {Row[]} */
+        /** @type {AnyRow[]} */
         let rows = [];
         let bytes = 0;
         const response = router.pool.lines(address, { method: "GET", path }, SILENCE, signal, bind);
@@ -107,6 +110,7 @@ export class Watch {
           for (const line of lines) {
             const found = parseLine(line);
             if (typeof found === "number") {
+              if (table.model) rows = await Promise.all(rows.map((row) => decodeRow(table, row)));
               yield { since, closed: found, rows };
               [since, rows, bytes] = [found, [], 0];
               [refusals, backoff] = [0, new Backoff(50, 1000)];

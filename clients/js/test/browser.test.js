@@ -1,10 +1,12 @@
-// The common cases in Chromium, with the copy of the client that the console serves.
+// The common cases in Chromium, on the console's origin.
 
 import assert from "node:assert/strict";
+import { basename } from "node:path";
 import { test } from "node:test";
 import { chromium } from "playwright-core";
 import { cases } from "./cases.js";
 import { solo } from "./peers.js";
+import { stage, written } from "./stage.js";
 
 const executablePath = process.env.CHROMIUM;
 
@@ -15,6 +17,9 @@ test("the common cases in Chromium", { skip: !executablePath }, async (t) => {
   const page = await browser.newPage();
   const path = `${import.meta.dirname}/cases.js`;
   await page.route("**/console/cases.js", (route) => route.fulfill({ path }));
+  await page.route("**/console/client/*", (route) =>
+    route.fulfill({ path: `${import.meta.dirname}/../src/${basename(route.request().url())}` }),
+  );
   await page.goto(`http://${peer.admin}/console/`);
 
   for (const [index, name] of Object.keys(cases).entries()) {
@@ -26,6 +31,17 @@ test("the common cases in Chromium", { skip: !executablePath }, async (t) => {
     };
     await t.test(name, () => page.evaluate(run, [name, index + 1]));
   }
-  const elsewhere = async () => (await import("/console/client/index.js")).connect("localhost:1");
-  await assert.rejects(page.evaluate(elsewhere), /does not support CORS/);
+
+  await t.test("a page can use a peer on another origin that allows it", async (t) => {
+    const names = ["allow-origin", "allow-methods", "allow-headers", "expose-headers"];
+    const cors = Object.fromEntries(names.map((name) => [`access-control-${name}`, "*"]));
+    const other = await stage(t, () => ({ status: 200, headers: { ...written.headers, ...cors } }));
+    const site = await stage(t, () => ({ status: 200, body: "A page" }));
+    await page.goto(`http://${site.address}/`);
+    const put = async (address) => {
+      const db = await (await import("/console/client/index.js")).connect(address);
+      return (await db.table(1).put("a", 1)).time;
+    };
+    assert.equal(await page.evaluate(put, other.address), 7);
+  });
 });

@@ -58,7 +58,7 @@ export const cases = {
     const broken = new ReadableStream({ pull: (it) => it.error(new RangeError()) });
     await fails("RangeError", () => t.upload("a", broken));
     const row = await t.get("a");
-    same([row.value, row.expiresIn > 3000], [{ n: 1 }, true]);
+    same([row.value, row.expires - row.time >= 3600e6], [{ n: 1 }, true]);
   },
 
   async "compressed responses are read completely"({ t }) {
@@ -142,11 +142,45 @@ export const cases = {
   async "values expire"({ db, t }) {
     await t.put("a", 1, { expires: "30m" });
     await db.transact((tx) => tx.put(t, "b", 1, { expires: 1800 }));
-    for (const key of "ab") same(Math.ceil((await t.get(key)).expiresIn / 100), 18);
+    for (const row of [await t.get("a"), await db.transact((tx) => tx.get(t, "b"))]) {
+      same(Math.floor((row.expires - row.time) / 1e6), 1800);
+    }
     await t.put("b", 1, { expires: "60 idle" });
     const ttls = [];
     for await (const row of t.scan()) ttls.push([row.expires - row.time, row.idle ?? 0]);
     same(ttls, [[1800e6, 0], [90e6, 60]]);
+  },
+
+  async "a Date is a timestamp or an expiry time"({ db, t }) {
+    const expires = new Date("2200-01-01T00:00:00.123Z");
+    const { time } = await t.put("a", 1, { expires });
+    await db.batch().put(t, "b", 1, { expires }).add(t, "c", 1, { expires }).commit();
+    await db.transact((tx) => tx.put(t, "d", 1, { expires }));
+    await t.upload("e", Uint8Array.of(1), { expires });
+    const at = new Date(time / 1000 - 1);
+    const rows = await t.scan({ since: at }).toArray();
+    same(rows.map((row) => row.expires), Array(5).fill(1000 * expires));
+    const earlier = [t.get("a", { at }), t.getMany(["a"], { at }), db.getMany([[t, "a"]], { at })];
+    for (const row of (await Promise.all(earlier)).flat()) same(row.readTime, 1000 * at);
+    same([await t.count({ at }), await keys(t.scan({ at }))], [0, []]);
+    same(await t.download("a", { at }), undefined);
+    for await (const { since } of t.watch({ since: at }).batches()) {
+      same(since, 1000 * at);
+      break;
+    }
+    const invalid = new Date(NaN);
+    await fails("Invalid", () => t.get("a", { at: invalid }));
+    await fails("Invalid", () => t.put("a", 1, { expires: invalid }));
+    await fails("Invalid", () => t.put("a", { born: invalid }));
+    await fails("Invalid", () => t.query("born", { is: invalid }));
+  },
+
+  async "a new table can hold a lock"({ db, t }) {
+    const locks = await db.createTable(`locks${t.id}`);
+    const lock = await locks.lock("a", { ttl: "10m" });
+    same((await locks.get("a")).time, lock.token);
+    await lock.release();
+    same([await locks.count(), await db.dropTable(locks.name)], [0, true]);
   },
 
   async "a transaction keeps the TTL of its own earlier write"({ db, t }) {

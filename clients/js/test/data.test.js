@@ -31,7 +31,7 @@ test("a query follows the pages of one snapshot", async (t) => {
   assert.deepEqual([count, (await found("n", { at: time })).length], [520, 520]);
 
   await assert.rejects(found("nothing"), { name: "Refused", kind: "index-not-found" });
-  await assert.rejects(orders.put("other", { n: 1 }), { name: "Refused", kind: "duplicate" });
+  await assert.rejects(orders.put("other", { n: 1 }), { name: "Duplicate", index: "n" });
   for (const is of [undefined, null, NaN, []]) {
     await assert.rejects(found("n", { is }), { name: "Invalid" });
   }

@@ -3,6 +3,7 @@
 import assert from "node:assert/strict";
 import { writeFileSync } from "node:fs";
 import { test } from "node:test";
+import { z } from "zod";
 import { connect } from "../src/index.js";
 import { solo } from "./peers.js";
 
@@ -19,13 +20,14 @@ test("latest returns the newest version, and names the missing cells", async (t)
     await peer.command("group", "apply", file);
   }
   const there = (await connect(ams.http)).table("carts");
-  const here = (await connect(osl.http)).table("carts");
+  const model = z.array(z.coerce.string());
+  const here = (await connect(osl.http)).table("carts", { model });
   const latest = async (tries = 20) => {
     const found = await here.latest("a b");
     return found.missing.length && tries ? latest(tries - 1) : found;
   };
   await there.put("a b", [1]);
-  assert.deepEqual((await latest()).value, [1]);
+  assert.deepEqual((await latest()).value, ["1"]);
   await there.delete("a b");
   assert.equal((await latest()).exists, false);
   await ams.kill();

@@ -1,56 +1,82 @@
-// The packed tarball: its form, its types, and the examples of the README.
+// The packed tarball: its form, its types, the examples of the README, and the shop example.
 
 import assert from "node:assert/strict";
-import { execFileSync } from "node:child_process";
-import { readFileSync, readdirSync, writeFileSync } from "node:fs";
+import { spawn, spawnSync } from "node:child_process";
+import { cpSync, mkdirSync, readFileSync, readdirSync, symlinkSync, writeFileSync } from "node:fs";
+import { basename, dirname } from "node:path";
+import { createInterface } from "node:readline";
 import { test } from "node:test";
 import { solo } from "./peers.js";
 
 const root = `${import.meta.dirname}/..`;
-const tool = (name) => `${root}/node_modules/.bin/${name}`;
+const examples = `${root}/../../examples`;
+const read = (path) => readFileSync(path, "utf8");
 
-const TYPED = `
-import { connect, type Row } from "skeindb";
-const db = await connect("localhost:7070");
-const stock = db.table<number>("stock");
-const row: Row<number> = await stock.get("a");
-const sums: [number, bigint] = [await stock.add("a", 1), await stock.add("a", 1n)];
-const left: number | undefined = await db.transact(async (tx) => (await tx.get(stock, "a")).value);
-// @ts-expect-error
-await stock.put("a", "text");
-// @ts-expect-error
-db.batch().put(stock, "a", "text");
-// @ts-expect-error
-for await (const change of stock.watch()) change.value?.length;
-const found: Row<number>[] = await stock.query("size", { is: [1, "a"] }).toArray();
-// @ts-expect-error
-stock.query("size", { is: null });
-// @ts-expect-error
-await stock.upload("a", "text");
-`;
+function readmeCode(language) {
+  const blocks = [...read(`${root}/README.md`).matchAll(/^```(\w+)\n(.*?)^```/gms)];
+  return blocks.map(([, name, code]) => (name === language ? code : "")).join("");
+}
 
-test("the tarball installs alone, has sound types, and runs the README", async (t) => {
+test("the packed tarball", async (t) => {
   const peer = await solo(t);
   const { folder } = peer;
-  const run = (program, args, cwd = folder) =>
-    execFileSync(program, args, { cwd, encoding: "utf8", timeout: 120_000 });
+  const [TMPDIR, PATH] = [`${folder}/tmp`, `${root}/node_modules/.bin:${process.env.PATH}`];
+  const env = { ...process.env, TMPDIR, PATH, NO_COLOR: "1" };
+  mkdirSync(TMPDIR);
+  const run = (program, args, cwd = folder) => {
+    const result = spawnSync(program, args, { cwd, env, encoding: "utf8", timeout: 300_000 });
+    assert.equal(result.status, 0, `${program}: ${result.error ?? result.stdout + result.stderr}`);
+    return result.stdout;
+  };
   const name = run("npm", ["pack", "--silent", "--pack-destination", folder], root).trim();
-  run(tool("publint"), ["run", "--strict", name]);
-  run(tool("attw"), ["--profile", "esm-only", "--no-definitely-typed", name]);
+  run("publint", ["run", "--strict", name]);
+  run("attw", ["--profile", "esm-only", "--no-definitely-typed", name]);
 
   writeFileSync(`${folder}/package.json`, '{"type": "module"}');
   run("npm", ["install", "--offline", "--silent", `./${name}`]);
   assert.deepEqual(readdirSync(`${folder}/node_modules`), [".package-lock.json", "skeindb"]);
 
-  const blocks = readFileSync(`${root}/README.md`, "utf8").matchAll(/^```js\n(.*?)^```/gms);
-  const code = Array.from(blocks, ([, block]) => block).join("");
-  writeFileSync(`${folder}/readme.js`, code.replace("localhost:7070", peer.http));
-  writeFileSync(`${folder}/typed.ts`, TYPED);
-  const strict = ["--noEmit", "--strict", "--allowJs", "--checkJs", "--module", "nodenext"];
-  run(tool("tsc"), [...strict, "--skipDefaultLibCheck", "readme.js", "typed.ts"]);
+  // The examples use this package's locked development dependencies.
+  const { dependencies, devDependencies } = JSON.parse(
+    read(`${examples}/shop-typescript/package.json`),
+  );
+  const { skeindb, zod, ...others } = { ...dependencies, ...devDependencies };
+  assert.equal(basename(skeindb), name);
+  const link = (module, version) => {
+    const [source, target] = [root, folder].map((it) => `${it}/node_modules/${module}`);
+    assert.equal(JSON.parse(read(`${source}/package.json`)).version, version, module);
+    mkdirSync(dirname(target), { recursive: true });
+    symlinkSync(source, target);
+  };
+  link("zod", zod);
 
-  await peer.command("table", "create", "stock");
-  await peer.command("table", "create", "orders", "--index", "status", "--index", "total");
-  const shown = Array.from(code.matchAll(/\/\/ → (.*\n)/g), ([, line]) => line).join("");
-  assert.equal(run(process.execPath, ["readme.js"]), shown);
+  await t.test("has sound types, and runs the README", async () => {
+    const code = readmeCode("js");
+    writeFileSync(`${folder}/readme.ts`, code.replace("localhost:7070", peer.http));
+    cpSync(`${root}/test/types.ts`, `${folder}/types.ts`);
+    const options = ["--strict", "--module", "nodenext", "--target", "es2023"];
+    run("tsc", [...options, "--skipDefaultLibCheck", "readme.ts", "types.ts"]);
+    writeFileSync(`${folder}/greeter.js`, "export const greet = (name) => `Hello, ${name}`");
+    await peer.command("app", "deploy", `${folder}/greeter.js`);
+    const shown = Array.from(code.matchAll(/\/\/ → (.*\n)/g), ([, line]) => line).join("");
+    assert.equal(run(process.execPath, ["readme.js"]), shown);
+  });
+
+  await t.test("runs the shop, and its tests in Vitest", async (t) => {
+    for (const [module, version] of Object.entries(others)) link(module, version);
+    const cwd = `${folder}/shop`;
+    const filter = (path) => !["node_modules", "dist"].includes(basename(path));
+    cpSync(`${examples}/shop-typescript`, cwd, { recursive: true, filter });
+    assert.ok((read(`${cwd}/shop.ts`) + read(`${cwd}/main.ts`)).split("\n").length < 100);
+    writeFileSync(`${cwd}/readme.test.ts`, readmeCode("ts"));
+    assert.match(run("npm", ["test"], cwd), /Test Files +2 passed/);
+    assert.deepEqual(readdirSync(TMPDIR).filter((it) => it.startsWith("skeindb-")), []);
+
+    const settings = { SKEIN_URL: (await solo(t)).http, PORT: "0" };
+    const stdio = ["ignore", "pipe", "inherit"];
+    const shop = spawn(process.execPath, ["dist/main.js"], { cwd, env: settings, stdio });
+    t.after(() => shop.kill());
+    const { value: line } = await createInterface(shop.stdout)[Symbol.asyncIterator]().next();
+    assert.equal((await fetch(`${line.split(" ").pop()}/orders`)).status, 401);
+  });
 });

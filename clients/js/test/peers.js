@@ -7,7 +7,7 @@ import { tmpdir } from "node:os";
 import { setTimeout as sleep } from "node:timers/promises";
 import { promisify } from "node:util";
 
-const SKEIN = process.env.SKEIN ?? `${import.meta.dirname}/../../../target/debug/skein`;
+export const SKEIN = process.env.SKEIN ?? `${import.meta.dirname}/../../../target/debug/skein`;
 
 /** Runs a command of `skein`, and returns its output. */
 export async function command(args, env = {}) {
@@ -78,4 +78,16 @@ export async function cell(t) {
       await sleep(200);
     }
   }
+}
+
+/** A `fetch` that loses the first response to `method`, and calls `meanwhile` before it fails. */
+export function losingOnce(method, meanwhile = () => {}) {
+  const losing = async (url, init) => {
+    const response = await fetch(url, init);
+    if (init.method !== method || losing.lost) return response;
+    losing.lost = true;
+    await meanwhile();
+    throw new Error("the response is lost");
+  };
+  return losing;
 }

@@ -52,7 +52,8 @@ test("TLS trusts the given CA, and no other", async (t) => {
   const files = ["--http-tls-cert", `${own}.pem`, "--http-tls-key", `${own}.key`];
   const url = `https://${(await solo(t, ...files)).http}`;
   for (const given of [ca, readFileSync(ca, "utf8")]) {
-    await (await skein.connect(url, { ca: given })).table(1).put("a", 1);
+    const db = await skein.connect(url, { ca: given });
+    await (await db.createTable("stock", { existOk: true })).put("a", 1);
   }
   await assert.rejects(skein.connect(url, { timeout: 1000 }), /certificate/);
   await assert.rejects(skein.connect(url, { ca: `${folder}/none` }), { name: "Invalid" });

@@ -11,6 +11,7 @@ export async function stage(t, play) {
   const server = createServer(async (request, response) => {
     const { method, url, headers } = request;
     const body = await text(request);
+    peer.tokens.push(headers.authorization);
     if (url === "/flock") return response.end(JSON.stringify(peer.flock));
     const { pathname: path, searchParams: query } = new URL(url, "http://stage");
     const asked = { method, url, path, query, headers, body };
@@ -30,7 +31,8 @@ export async function stage(t, play) {
     peers: [{ host: "0x1", httpAddr: address }],
     cohorts: [{ leader: "0x1", hosts: ["0x1"] }],
   };
-  const peer = { address, flock, asked: [], hangUp: () => server.closeAllConnections() };
+  const hangUp = () => server.closeAllConnections();
+  const peer = { address, flock, asked: [], tokens: [], hangUp };
   t.after(() => server.close().closeAllConnections());
   return peer;
 }

@@ -4,8 +4,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 /// The directories to embed, and their paths under `/console/`.
-const FOLDERS: [(&str, &str); 3] =
-    [("page", ""), ("vendor", "vendor/"), ("../../../clients/js/src", "client/")];
+const FOLDERS: [(&str, &str); 2] = [("page", ""), ("vendor", "vendor/")];
 /// The file types that a browser needs. Type declarations and backup files are excluded.
 const EXTENSIONS: [&str; 5] = ["html", "css", "js", "svg", "txt"];
 

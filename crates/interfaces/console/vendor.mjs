@@ -61,7 +61,7 @@ if (process.argv.includes("--check")) {
     (it) => wanted.get(it) !== found.get(it),
   );
   if (wrong.length) {
-    console.error(`vendor/ differs from the lock file in ${wrong.join(", ")}. Run: node vendor.mjs`);
+    console.error(`vendor/ differs from its sources in ${wrong.join(", ")}. Run: node vendor.mjs`);
     process.exit(1);
   }
 } else {

@@ -105,9 +105,11 @@ export async function watch(table, range, signal, changed) {
 }
 
 export async function client() {
-  const { connect, Binary, RawJson } = await import("./client/index.js");
+  const { connect, Binary, RawJson } = await import("./vendor/client.js");
+  const db = await connect(api.base.href, { fetch: api.send });
   return {
-    db: await connect(api.base.href, { fetch: api.send }),
+    // Any table may have binary keys.
+    db: /** @type {Omit<typeof db, "table"> & {table: typeof db.table<any, Key>}} */ (db),
     /** @param {Content} content */
     valueOf: (content) =>
       "json" in content ? new RawJson(content.json) : new Binary(content.bytes, content.type),
@@ -132,7 +134,7 @@ export async function present(table, key) {
     const content = { size: found.size, type: found.contentType };
     return { versions: [{ key, time: found.time, content }], time: found.readTime };
   }
-  const { exists, text, value, time, readTime, author, expiresIn } = row;
+  const { exists, text, value, time, readTime, author, expires } = row;
   /** @type {Content | undefined} */
   const content = !exists
     ? undefined
@@ -141,7 +143,7 @@ export async function present(table, key) {
       : { json: text };
   /** @type {Version[]} */
   const versions = time ? [{ key, time, author, content }] : [];
-  return { versions, time: readTime, expiresIn };
+  return { versions, time: readTime, expiresIn: expires && (expires - readTime) / 1e6 };
 }
 
 /** Writes one row. Returns false, and writes nothing, if it has changed since the user saw it.

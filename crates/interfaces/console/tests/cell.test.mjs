@@ -63,7 +63,7 @@ test("the first page and the embedded files stay within their budgets", async (t
   const editor = await kilobytes(
     ["vendor/codemirror.js", "vendor/diff.js", "editor.js"].map((it) => `${peer}console/${it}`),
   );
-  const files = ["page", "vendor", "../../../clients/js/src"].flatMap((folder) =>
+  const files = ["page", "vendor"].flatMap((folder) =>
     readdirSync(inCrate(folder), { recursive: true })
       .filter((it) => /\.(js|css|html|svg|txt)$/.test(it))
       .map((it) => inCrate(`${folder}/${it}`)),

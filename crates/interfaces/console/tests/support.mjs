@@ -97,9 +97,7 @@ export const launch = () => chromium.launch({ executablePath: CHROMIUM, args: ["
 
 function fromDisk(route) {
   const name = new URL(route.request().url()).pathname.replace("/console/", "");
-  const path = name.startsWith("vendor/")
-    ? name
-    : name.replace(/^(client\/)?/, (it) => (it ? "../../../clients/js/src/" : "page/"));
+  const path = name.startsWith("vendor/") ? name : `page/${name}`;
   return route.fulfill({ path: inCrate(path) });
 }
 

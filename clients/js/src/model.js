@@ -1,0 +1,93 @@
+// Value validation through the Standard Schema interface (standardschema.dev), version 1.
+//
+// A validator converts in only one direction, and always receives parsed JSON. A write stores its
+// output, so that indexes see normalised fields and defaults are generated once. Reads validate the
+// stored output again, so a write first checks that a second validation leaves it unchanged.
+
+import { Decode, Invalid } from "./errors.js";
+import { RawJson, contentOf, valueOf } from "./values.js";
+
+/** @import { Key } from "./keys.js" */
+/** @import { TableName } from "./router.js" */
+/** @import { Content } from "./values.js" */
+
+/**
+ * One reason why a validator rejected a value.
+ * @typedef {object} Issue
+ * @property {string} message
+ * @property {readonly (PropertyKey | {key: PropertyKey})[] | undefined} [path]
+ */
+
+/** @typedef {{value?: unknown, issues?: readonly Issue[] | undefined}} Validation */
+
+/**
+ * A Standard Schema validator, such as a zod schema, that converts an `Input` to a `T`.
+ * @template [T=any], [Input=T]
+ * @typedef {{"~standard": {
+ *   version: 1,
+ *   validate: (value: unknown) => Validation | Promise<Validation>,
+ *   types?: {input: Input, output: T} | undefined,
+ * }}} Model
+ */
+
+/** @param {Model | undefined} model */
+export function checkModel(model) {
+  if (model === undefined || model?.["~standard"]?.version === 1) return model;
+  throw new Invalid("model must be a Standard Schema validator, such as a zod schema");
+}
+
+/** @param {readonly Issue[]} issues */
+function summarise(issues) {
+  const lines = Array.from(issues, ({ message, path = [] }) => {
+    const fields = Array.from(path, (it) => String(typeof it === "object" ? it.key : it));
+    return fields.length > 0 ? `${fields.join(".")}: ${message}` : message;
+  });
+  return lines.join("; ");
+}
+
+/**
+ * Replaces a row's value with the output of the table's model, if there is one.
+ * @template {{key: Key, value: unknown}} R
+ * @param {TableName} table @param {R} row @returns {Promise<R>}
+ */
+export async function decodeRow({ name, model }, row) {
+  if (!model || row.value === undefined) return row;
+  const { value, issues } = await model["~standard"].validate(row.value);
+  if (!issues) return { ...row, value };
+  const message = `row "${row.key}" of table ${name} does not match the model`;
+  throw new Decode(`${message}: ${summarise(issues)}`, row.key, issues);
+}
+
+/**
+ * Copies a value immediately, and returns the content to store once the model has accepted it.
+ * @param {TableName} table @param {unknown} value @returns {Content | Promise<Content>}
+ */
+export function encodeValue({ name, model }, value) {
+  const content = contentOf(value);
+  if (!model) return content;
+  const isVerbatim = value instanceof RawJson || typeof value === "bigint";
+  const validated = validate(name, model, content, isVerbatim);
+  // A batch or transaction reports the error at its commit, which may never happen.
+  validated.catch(() => {});
+  return validated;
+}
+
+/** @param {string} name @param {Model} model @param {Content} given @param {boolean} isVerbatim */
+async function validate(name, model, given, isVerbatim) {
+  const { value, issues } = await model["~standard"].validate(valueOf(given));
+  if (issues) {
+    const message = `the value does not match the model of table ${name}`;
+    throw new Invalid(`${message}: ${summarise(issues)}`, issues);
+  }
+  if (isVerbatim || !(given instanceof RawJson)) return given;
+  const stored = contentOf(value);
+  if (stored instanceof RawJson) {
+    if (stored.text === given.text) return stored;
+    const reread = await model["~standard"].validate(valueOf(stored));
+    if (!reread.issues && JSON.stringify(reread.value) === stored.text) return stored;
+  }
+  throw new Invalid(
+    `the model of table ${name} rejects or changes its own output, so the value could not be ` +
+      "read back; use only idempotent transforms",
+  );
+}

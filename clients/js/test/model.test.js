@@ -1,0 +1,99 @@
+// Tables with a Standard Schema validator.
+
+import assert from "node:assert/strict";
+import { test } from "node:test";
+import { setImmediate } from "node:timers/promises";
+import { z } from "zod";
+import { RawJson, connect } from "../src/index.js";
+import { solo } from "./peers.js";
+
+const User = z.object({
+  email: z.email().toLowerCase(),
+  born: z.iso.datetime().transform((text) => new Date(text)),
+});
+const born = new Date("1990-01-02T03:04:05Z");
+const ANN = { email: "ann@a.example", born };
+
+test("models", async (t) => {
+  const db = await connect((await solo(t)).http, { cacheBytes: 1 << 20 });
+  const models = { synchronous: User, asynchronous: User.refine(() => setImmediate(true)) };
+
+  for (const [name, model] of Object.entries(models)) {
+    const [users, raw] = [await db.createTable(name, { model, indexes: ["born"] }), db.table(name)];
+
+    await t.test(`every write stores the validator's output, or nothing (${name})`, async () => {
+      const writes = ["put", "create"].flatMap((op) => [
+        (value) => users[op]("a", value),
+        (value) => db.batch().put(raw, "b", 1)[op](users, "a", value).commit(),
+        (value) => db.transact((tx) => [tx.put(raw, "b", 1), tx[op](users, "a", value)]),
+      ]);
+      for (const write of writes) {
+        const error = await write({ email: "ann", born }).catch((error) => error);
+        assert.deepEqual([error.name, error.issues[0].path], ["Invalid", ["email"]]);
+        assert.equal(await raw.count(), 0);
+        const value = { email: "ANN@a.example", born, password: "not in the model" };
+        const written = write(value);
+        value.email = "changed too late";
+        await written;
+        assert.equal((await raw.get("a")).text, JSON.stringify(ANN));
+        await db.batch().delete(users, "a").delete(users, "b").commit();
+      }
+      // An abandoned batch must not cause an unhandled rejection.
+      db.batch().put(users, "a", {});
+    });
+
+    await t.test(`every read converts or rejects the value (${name})`, async () => {
+      let { time } = await users.put("a", ANN);
+      const first = async (rows) => {
+        for await (const row of await rows) return row;
+      };
+      const reads = [
+        () => users.get("a"),
+        () => users.get("a", { at: time }),
+        () => first(users.getMany(["a"])),
+        () => first(db.getMany([[users, "a"]])),
+        () => first(users.scan()),
+        () => first(users.history("a")),
+        () => first(users.query("born", { is: born })),
+        () => first(users.watch({ since: time - 1 })),
+        () => db.transact((tx) => tx.get(users, "a")),
+      ];
+      for (const read of reads) assert.deepEqual((await read()).value, ANN, String(read));
+      ({ time } = await raw.put("a", { email: 7, born }));
+      for (const read of reads) {
+        await assert.rejects(read, { name: "Decode", key: "a", message: /email: / }, String(read));
+      }
+      assert.equal((await first(users.scan({ keysOnly: true }))).key, "a");
+      await db.transact(async (tx) => {
+        tx.put(users, "a", ANN);
+        assert.deepEqual((await tx.get(users, "a")).value, ANN);
+        tx.delete(users, "a");
+      });
+      assert.equal((await users.get("a")).exists, false);
+      assert.equal((await first(users.history("a"))).exists, false);
+    });
+  }
+
+  await t.test("a value that would read back differently is not written", async () => {
+    for (const [model, value] of [
+      [z.number().transform((euros) => 100 * euros), 1],
+      [z.string().transform((text) => text.split(",")), "a,b"],
+      [z.date(), born],
+      [z.string(), Uint8Array.of(1)],
+      [z.string(), new RawJson("1")],
+    ]) {
+      await assert.rejects(db.table(1, { model }).put("a", value), { name: "Invalid" });
+    }
+    assert.equal(await db.table(1).count(), 0);
+    assert.throws(() => db.table(1, { model: Date }), { name: "Invalid" });
+    assert.throws(() => db.table(1, User), { name: "Invalid" });
+  });
+
+  await t.test("a default is generated once, and RawJson keeps its digits", async () => {
+    const table = db.table(2, { model: z.object({ id: z.number().default(Math.random) }) });
+    await table.put("a", {});
+    assert.deepEqual((await table.get("a")).value, (await table.get("a")).value);
+    await table.put("a", new RawJson('{"id":12345678901234567890}'));
+    assert.equal((await table.get("a")).text, '{"id":12345678901234567890}');
+  });
+});

@@ -10,6 +10,7 @@ for ((port = PORT; port < PORT + 20; port++)); do ! listens $port || die "port $
 
 # Processes
 
+mkdir -p "${DATA:-.}"
 work=$(mktemp -d -p "$(realpath "${DATA:-${TMPDIR:-/tmp}}")")
 declare -A pid_of figures missing
 finish() {

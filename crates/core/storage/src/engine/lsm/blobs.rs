@@ -160,7 +160,7 @@ impl<'a> Separator<'a> {
             Some(writer) => writer,
             none => none.insert(create(self.shared)?),
         };
-        writer.sync_bytes = self.shared.sync_bytes();
+        writer.sync_bytes = self.shared.blob_sync_bytes();
         let pointer = writer.add(prefix_sizes::prefix(key), value)?;
         if FILE_BYTES_MAX <= writer.written {
             self.finish_file()?;

@@ -404,15 +404,16 @@ fn large_values_are_flushed_early_and_faster_than_they_arrive() {
         let mut batch = WriteBatch::default();
         batch.push(Keyspace::Head, format!("key {position:08}").into(), vec![7; 1 << 20].into());
         engine.write(batch, position).unwrap();
-        assert!(1 << 20 < engine.shared.sync_bytes());
+        assert!(1 << 20 < engine.shared.blob_sync_bytes());
     }
-    assert_eq!(engine.shared.sync_bytes(), writeback::SYNC_BYTES_MAX);
+    assert_eq!(engine.shared.blob_sync_bytes(), writeback::SYNC_BYTES_MAX);
+    assert_eq!(engine.shared.sync_bytes(), writeback::SYNC_BYTES, "compactions are not affected");
     drop(flushes_hang);
     assert!((0..600).any(|_| {
         engine.shared.core.wait_for_progress(Duration::from_millis(100));
         engine.durable_position() == count
     }));
-    assert_eq!(engine.shared.sync_bytes(), writeback::SYNC_BYTES);
+    assert_eq!(engine.shared.blob_sync_bytes(), writeback::SYNC_BYTES);
 }
 
 #[test]

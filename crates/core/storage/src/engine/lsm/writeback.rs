@@ -17,13 +17,17 @@ pub(super) const SYNC_BYTES_MAX: usize = 8 << 20;
 impl LsmShared {
     /// The current interval between syncs, in bytes. It is longer if writes are about to stall, so
     /// that a disk with slow syncs can reach its bandwidth.
-    ///
-    /// It also grows with the large values that are waiting for the next flush. The log writes at
-    /// least one whole value per sync, so a flush with shorter intervals would fall behind.
     pub(super) fn sync_bytes(&self) -> usize {
         let is_urgent = self.core.write_buffer_full() / 8 * 7 <= self.core.unflushed() || self.is_behind();
+        if is_urgent { SYNC_BYTES_MAX } else { SYNC_BYTES }
+    }
+
+    /// The interval for the blob files of a flush. It grows with the large values that have arrived
+    /// since the flush began. The log writes at least one whole value per sync, so a flush with
+    /// shorter intervals would fall behind.
+    pub(super) fn blob_sync_bytes(&self) -> usize {
         let backlog = self.active_large.load(Ordering::Relaxed) as usize;
-        if is_urgent { SYNC_BYTES_MAX } else { backlog.saturating_mul(2).clamp(SYNC_BYTES, SYNC_BYTES_MAX) }
+        backlog.saturating_mul(2).clamp(self.sync_bytes(), SYNC_BYTES_MAX)
     }
 }
 

@@ -441,15 +441,20 @@ impl GeoRun {
     /// Whether another cell may lack a write that this cell holds, although its watermarks have
     /// passed that write. This lasts until that cell closes the gap or completes a full sync.
     fn may_have_skipped_writes(&self, group: &GeoGroup, progress: &GeoProgress) -> bool {
-        let (site, mut seen) = (self.home.site, BTreeMap::new());
+        let (links, mut seen) = (locked(&self.links), BTreeMap::new());
         seen.extend(progress.0.iter().map(|(site, it)| (*site, it.seen())));
-        locked(&self.links).values().filter_map(|it| it.state.as_ref()).any(|state| {
+        let states = || links.values().filter_map(|it| it.state.as_ref());
+        states().any(|state| {
             group.ranges.iter().take(state.marks.len()).enumerate().any(|(position, range)| {
                 let (own, theirs) = (progress.coverage(range.id), state.coverage(position));
-                // This cell may have recovered its own writes in any gap that it has since closed.
-                let mut shared = theirs.gaps_of(site).clone();
-                shared.fill(TxClock::MAX, own.gaps_of(site));
-                shared != *theirs.gaps_of(site) || theirs.has_skipped(&own, &seen)
+                let has_other_gaps = |site| {
+                    let mut shared = theirs.gaps_of(site).clone();
+                    shared.fill(TxClock::MAX, own.gaps_of(site));
+                    shared != *theirs.gaps_of(site)
+                };
+                // A former member never closes its gaps, so they count only if a loss is known.
+                let mut members = states().map(|it| it.site).chain([self.home.site]);
+                members.any(has_other_gaps) || theirs.has_skipped(&own, &seen)
             })
         })
     }

@@ -42,7 +42,8 @@ class Server:
             folder = Path(cleanup.enter_context(tempfile.TemporaryDirectory(prefix="skein-")))
             ready, log = folder / "ready.json", folder / "log"
             command = [self.binary, "serve", "--solo", "--init", "--ready-file", str(ready)]
-            command += ["--http-addr", "127.0.0.1:0", "--admin-addr", "127.0.0.1:0", *flags]
+            command += ["--http-addr", "127.0.0.1:0", "--admin-addr", "127.0.0.1:0"]
+            command += ["--sparse-log", *flags]
             # Settings for a real server, such as its backup target, must not apply to this one.
             env = {name: it for name, it in os.environ.items() if not name.startswith("SKEIN_")}
             with log.open("wb") as output:

@@ -25,6 +25,16 @@ def test_each_test_has_an_empty_server(skein_db, repetition):
     assert skein_db.create_table("counts").add("n") == 1
 
 
+def test_a_server_is_small_but_has_the_default_limits(tmp_path, monkeypatch):
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
+    with Server() as server, skeindb.connect(server.url) as db:
+        table = db.create_table("files")
+        table.put("small", 1)
+        assert 0 < sum(it.stat().st_blocks * 512 for it in tmp_path.rglob("*.segment")) < 9e6
+        table.put("large", value := os.urandom(12 << 20))
+        assert table.get("large").value == value
+
+
 def test_nothing_is_left_after_success_or_failure(tmp_path, monkeypatch):
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
     monkeypatch.setenv("SKEIN_MEMORY", "invalid, and ignored")

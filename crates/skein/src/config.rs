@@ -109,6 +109,8 @@ pub struct Config {
     /// The size of one durable log segment. A transaction can occupy at most three quarters of a
     /// segment.
     pub log_segment: Bytes,
+    /// Whether log segments are sparse files instead of being preallocated.
+    pub sparse_log: bool,
     /// The log size that triggers a store checkpoint, after which the earlier log space is reused.
     pub checkpoint_every: Bytes,
     /// Speed at which rows are copied to new replicas on other hosts.
@@ -158,6 +160,7 @@ impl Default for Config {
             memory: Memory::Percent(25),
             disk_reserve: Bytes(256 << 20),
             log_segment: Bytes(64 << 20),
+            sparse_log: false,
             checkpoint_every: Bytes(96 << 20),
             copy_rate: CopyRate::Adaptive,
             log_format: LogFormat::Text,
@@ -258,6 +261,8 @@ pub struct CheckedConfig {
     pub disk_reserve: u64,
     /// The size of one durable log segment, in bytes.
     pub log_segment: u64,
+    /// See [`Config::sparse_log`].
+    pub sparse_log: bool,
     /// The log size that triggers a store checkpoint, in bytes.
     pub checkpoint_every: u64,
     /// Speed at which rows are copied to new replicas on other hosts.
@@ -399,6 +404,7 @@ impl Config {
         lay(&settings.memory, &mut self.memory);
         lay(&settings.disk_reserve, &mut self.disk_reserve);
         lay(&settings.log_segment, &mut self.log_segment);
+        lay(&settings.sparse_log, &mut self.sparse_log);
         lay(&settings.checkpoint_every, &mut self.checkpoint_every);
         lay(&settings.copy_rate, &mut self.copy_rate);
         lay(&settings.log_format, &mut self.log_format);
@@ -600,6 +606,7 @@ impl Config {
             memory,
             disk_reserve: self.disk_reserve.0,
             log_segment: self.log_segment.0,
+            sparse_log: self.sparse_log,
             checkpoint_every: self.checkpoint_every.0,
             copy_rate: self.copy_rate,
             log_format: self.log_format,

@@ -31,7 +31,7 @@ const FLAG_HEADINGS: &[(&str, &str, &str, &str)] = &[
     ),
     ("serve", "Backups", "", "backup-to backup-key-file restore-from"),
     ("serve", "Replication", "", "request-timeout confirm-reads lead-last copy-rate"),
-    ("serve", "Memory and disk", "", "memory disk-reserve log-segment checkpoint-every"),
+    ("serve", "Memory and disk", "", "memory disk-reserve log-segment sparse-log checkpoint-every"),
     ("serve", "Logging", "", "log-format log-level slow-request"),
     ("import", "Input", "key format numbers", ""),
     ("import", "Throughput and retries", "", "batch parallel retry-for resume resume-late"),

@@ -316,6 +316,7 @@ async fn serve(
     options.queue_max = config.request_timeout / 2;
     options.disk_reserve_bytes = config.disk_reserve;
     options.log_segment_bytes = config.log_segment;
+    options.sparse_log = config.sparse_log;
     options.checkpoint_log_bytes = config.checkpoint_every;
     options.copy_rate = match config.copy_rate {
         CopyRate::Adaptive => skein_cell::CopyRate::Adaptive,

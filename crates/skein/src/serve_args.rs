@@ -214,6 +214,10 @@ pub struct Settings {
     /// segment [default: 64MiB]
     #[arg(long, value_name = "SIZE", env = "SKEIN_LOG_SEGMENT")]
     pub log_segment: Option<Bytes>,
+    /// Do not preallocate log segments. For test servers only: a full disk then stops the log
+    #[arg(long, value_name = "BOOL", env = "SKEIN_SPARSE_LOG", value_parser = clap::builder::FalseyValueParser::new(),
+        num_args = 0..=1, require_equals = true, default_missing_value = "true", hide_possible_values = true)]
+    pub sparse_log: Option<bool>,
     /// Log size that triggers a checkpoint, after which the log space is reused [default: 96MiB]
     #[arg(long, value_name = "SIZE", env = "SKEIN_CHECKPOINT_EVERY")]
     pub checkpoint_every: Option<Bytes>,

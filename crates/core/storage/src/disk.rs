@@ -25,6 +25,10 @@ pub trait Disk: Send + Sync + 'static {
     /// Creates a new file of `bytes` bytes, all allocated and reading as zero. The file and its
     /// name are durable on return; after a failure no file is left. Fails if the file exists.
     fn create(&self, name: &str, bytes: u64) -> io::Result<Box<dyn DiskFile>>;
+    /// Like [`Disk::create`], but need not allocate the space, so a write may find the disk full.
+    fn create_sparse(&self, name: &str, bytes: u64) -> io::Result<Box<dyn DiskFile>> {
+        self.create(name, bytes)
+    }
     /// Removes a file, durably. Handles already open stay usable.
     fn remove(&self, name: &str) -> io::Result<()>;
     /// Renames a file, durably, replacing any file at `to`. Handles already open stay usable.
@@ -97,26 +101,42 @@ impl RealDisk {
         Ok(Box::new(RealFile { file, id, name: self.dir.name().join(name) }))
     }
 
-    fn allocate(&self, file: &File, bytes: u64) -> io::Result<()> {
-        let flags = rustix::fs::FallocateFlags::empty();
-        match rustix::fs::fallocate(file, flags, 0, bytes) {
-            Ok(()) => {}
-            // The file system does not support preallocation, so allocate the space by writing
-            // zeros.
-            Err(rustix::io::Errno::OPNOTSUPP) => {
-                let zeros = vec![0; 1 << 20];
-                let mut at = 0;
-                while at < bytes {
-                    let step = (bytes - at).min(zeros.len() as u64);
-                    file.write_all_at(&zeros[..step as usize], at)?;
-                    at += step;
-                }
-            }
-            Err(errno) => return Err(errno.into()),
+    /// Creates a file durably, with the length that `extend` gives it.
+    fn create_with(
+        &self,
+        name: &str,
+        extend: &dyn Fn(&File) -> io::Result<()>,
+    ) -> io::Result<Box<dyn DiskFile>> {
+        let path = self.path(name);
+        let file = OpenOptions::new().read(true).write(true).create_new(true).open(&path)?;
+        if let Err(error) = extend(&file).and_then(|()| file.sync_all()).and_then(|()| self.dir.sync()) {
+            // Clean up on a best-effort basis, and report the allocation error even if the removal
+            // fails.
+            let _ = std::fs::remove_file(&path);
+            return Err(error);
         }
-        file.sync_all()?;
-        self.dir.sync()
+        self.file(name, file)
     }
+}
+
+fn allocate(file: &File, bytes: u64) -> io::Result<()> {
+    let flags = rustix::fs::FallocateFlags::empty();
+    match rustix::fs::fallocate(file, flags, 0, bytes) {
+        Ok(()) => {}
+        // The file system does not support preallocation, so allocate the space by writing
+        // zeros.
+        Err(rustix::io::Errno::OPNOTSUPP) => {
+            let zeros = vec![0; 1 << 20];
+            let mut at = 0;
+            while at < bytes {
+                let step = (bytes - at).min(zeros.len() as u64);
+                file.write_all_at(&zeros[..step as usize], at)?;
+                at += step;
+            }
+        }
+        Err(errno) => return Err(errno.into()),
+    }
+    Ok(())
 }
 
 /// Replaces a file that has several hard links, as after `cp -al`, with a private copy, because
@@ -140,15 +160,11 @@ impl Disk for RealDisk {
     }
 
     fn create(&self, name: &str, bytes: u64) -> io::Result<Box<dyn DiskFile>> {
-        let path = self.path(name);
-        let file = OpenOptions::new().read(true).write(true).create_new(true).open(&path)?;
-        if let Err(error) = self.allocate(&file, bytes) {
-            // Clean up on a best-effort basis, and report the allocation error even if the removal
-            // fails.
-            let _ = std::fs::remove_file(&path);
-            return Err(error);
-        }
-        self.file(name, file)
+        self.create_with(name, &|file| allocate(file, bytes))
+    }
+
+    fn create_sparse(&self, name: &str, bytes: u64) -> io::Result<Box<dyn DiskFile>> {
+        self.create_with(name, &|file| file.set_len(bytes))
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {

@@ -76,6 +76,9 @@ pub struct LogOptions {
     /// Size of a segment file in bytes. A record cannot be longer than
     /// [`LogOptions::record_bytes_max`].
     pub segment_bytes: u64,
+    /// Whether new segments are sparse files. A full disk then makes the log fail, instead of
+    /// rejecting the append.
+    pub is_sparse: bool,
     /// The size of the cache for recent entry payloads, in bytes, shared by all groups.
     pub cache_bytes: usize,
     /// The idle time after which the log writes a durability mark, without an extra sync. The mark
@@ -91,6 +94,7 @@ impl Default for LogOptions {
     fn default() -> LogOptions {
         LogOptions {
             segment_bytes: 64 << 20,
+            is_sparse: false,
             cache_bytes: 16 << 20,
             idle_mark: Duration::from_millis(50),
             store: 0,

@@ -71,6 +71,8 @@ pub struct CellOptions {
     pub write_buffer_bytes: u64,
     /// The size of a log segment, which must be large enough to hold the largest batch.
     pub log_segment_bytes: u64,
+    /// See [`LogOptions::is_sparse`].
+    pub sparse_log: bool,
     /// Memory for log entries that will soon be applied.
     pub log_cache_bytes: usize,
     /// The store is checkpointed when the log holds this many bytes.
@@ -187,6 +189,7 @@ impl CellOptions {
             cache_bytes: 256 << 20,
             write_buffer_bytes: 64 << 20,
             log_segment_bytes: 64 << 20,
+            sparse_log: false,
             log_cache_bytes: 16 << 20,
             checkpoint_log_bytes: 96 << 20,
             disk_reserve_bytes: 256 << 20,
@@ -221,6 +224,7 @@ impl CellOptions {
     pub(crate) fn log_options(&self) -> LogOptions {
         LogOptions {
             segment_bytes: self.log_segment_bytes,
+            is_sparse: self.sparse_log,
             cache_bytes: self.log_cache_bytes,
             store: self.store.0,
             ..LogOptions::default()

@@ -214,7 +214,7 @@ mod tests {
         let mut group = GroupMemory::default();
         group.install(&Summary { span: Some((1, 1 << 60)), ..Summary::default() });
         assert_eq!(group.first_missing(), Some(1));
-        let segment = Arc::new(Segment::prepare(&MemDisk::new(), 1, 1, 16_384, None).unwrap());
+        let segment = Arc::new(Segment::prepare(&MemDisk::new(), 1, 1, 16_384, None, false).unwrap());
         for index in [(1 << 60) + 1, (1 << 60) + 2] {
             group.append_found(index, index, segment.clone(), 512, 50);
         }
@@ -233,7 +233,7 @@ mod tests {
     fn truncating_into_missing_entries_leaves_the_others_missing() {
         let mut group = GroupMemory::default();
         group.install(&Summary { span: Some((5, 9)), ..Summary::default() });
-        let segment = Arc::new(Segment::prepare(&MemDisk::new(), 1, 1, 16_384, None).unwrap());
+        let segment = Arc::new(Segment::prepare(&MemDisk::new(), 1, 1, 16_384, None, false).unwrap());
         group.append_found(10, 1, segment.clone(), 512, 50);
         group.truncate_after(Some(6));
         assert_eq!((group.summary.span, group.first_missing()), (Some((5, 6)), Some(5)));

@@ -122,7 +122,7 @@ mod tests {
 
     fn segment(generation: u64) -> Arc<Segment> {
         let disk = MemDisk::new();
-        Arc::new(Segment::prepare(&disk, 1, generation, 16_384, None).unwrap())
+        Arc::new(Segment::prepare(&disk, 1, generation, 16_384, None, false).unwrap())
     }
 
     fn room(ready: u64) -> Placement {

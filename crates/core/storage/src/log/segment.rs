@@ -63,6 +63,7 @@ impl Segment {
         generation: u64,
         bytes: u64,
         spare: Option<&str>,
+        is_sparse: bool,
     ) -> std::io::Result<Segment> {
         let name = segment_name(generation);
         let file = match spare {
@@ -70,6 +71,7 @@ impl Segment {
                 disk.rename(spare, &name)?;
                 disk.open(&name)?
             }
+            None if is_sparse => disk.create_sparse(&name, bytes)?,
             None => disk.create(&name, bytes)?,
         };
         file.write_at(&encode_header(salt, generation, bytes), 0)?;

@@ -237,7 +237,7 @@ pub(super) fn make_segment(
     if spare.is_none() && free()? < needed {
         return Err(LogError::Full { needed, free: free()? });
     }
-    match Segment::prepare(disk, salt, generation, needed, spare) {
+    match Segment::prepare(disk, salt, generation, needed, spare, options.is_sparse) {
         Ok(segment) => Ok(segment),
         Err(error) => {
             remove(disk, &name);

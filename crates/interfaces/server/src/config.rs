@@ -1,6 +1,8 @@
 //! HTTP server configuration and defaults.
 
-use crate::http::cors::AllowedOrigins;
+mod origins;
+
+pub use origins::AllowedOrigins;
 use skein_cell::MemoryBudget;
 use skein_model::access::{SecretHash, TokenId};
 use skein_transport::Https;

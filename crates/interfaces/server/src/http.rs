@@ -6,7 +6,7 @@ pub mod body;
 pub(crate) mod caching;
 mod catalog_problems;
 pub mod conditions;
-pub mod cors;
+pub(crate) mod cors;
 pub(crate) mod encoding;
 pub mod headers;
 pub mod json;

@@ -33,7 +33,7 @@ pub mod http;
 mod server;
 mod state;
 
-pub use config::{Access, RequestConfig, ServerConfig};
+pub use config::{Access, AllowedOrigins, RequestConfig, ServerConfig};
 pub use server::{BindError, Server};
 pub use state::State;
 pub use state::extensions::{AwaitCopies, Extensions, FoundValue, Replication, ValueRequest, ValueRequests};

@@ -152,6 +152,12 @@ impl Plan {
             let differing = old.keys().chain(new.keys()).filter(|key| old.get(*key) != new.get(*key));
             let mut changes: TableSettings =
                 differing.map(|key| (key.clone(), new.get(key).cloned())).collect();
+            // Ignore other spellings of the same value, such as `60m` and `1h`.
+            changes.retain(|key, value| {
+                let changed = current.with_settings(name, &[(key.clone(), value.clone())].into());
+                let is_same = |it: Schema| it.table(name) == existing && it.configs() == current.configs();
+                existing.is_none() || !changed.is_ok_and(is_same)
+            });
             match existing {
                 Some(_) if changes.is_empty() => continue,
                 Some(_) => plan.lines.push(format!("change table {name}")),
@@ -198,6 +204,7 @@ mod tests {
             ("table a { retain: 7d; index: x; expire: 1s; };", true),
             ("table a { retain: 7d; unique: x; };", true),
             ("table a { retain: 7d; };", true),
+            ("table a { retain: 1w; index: x; writes: yes; };", false),
             ("table a { index: x; };", true),
         ] {
             assert_eq!(plan(file).unwrap().needs_confirmation, expected, "{file}");

@@ -4,6 +4,7 @@
 // output, so that indexes see normalised fields and defaults are generated once. Reads validate the
 // stored output again, so a write first checks that a second validation leaves it unchanged.
 
+import { captureMicros } from "./dates.js";
 import { Decode, Invalid } from "./errors.js";
 import { RawJson, contentOf, valueOf } from "./values.js";
 
@@ -45,6 +46,14 @@ function summarise(issues) {
   return lines.join("; ");
 }
 
+/** @param {Model} model @param {unknown} input */
+async function applyModel(model, input) {
+  const restoreMicros = captureMicros(input);
+  const result = await model["~standard"].validate(input);
+  if (!result.issues) restoreMicros(result.value);
+  return result;
+}
+
 /**
  * Replaces a row's value with the output of the table's model, if there is one.
  * @template {{key: Key, value: unknown}} R
@@ -52,7 +61,7 @@ function summarise(issues) {
  */
 export async function decodeRow({ name, model }, row) {
   if (!model || row.value === undefined) return row;
-  const { value, issues } = await model["~standard"].validate(row.value);
+  const { value, issues } = await applyModel(model, row.value);
   if (!issues) return { ...row, value };
   const message = `row "${row.key}" of table ${name} does not match the model`;
   throw new Decode(`${message}: ${summarise(issues)}`, row.key, issues);
@@ -74,7 +83,7 @@ export function encodeValue({ name, model }, value) {
 
 /** @param {string} name @param {Model} model @param {Content} given @param {boolean} isVerbatim */
 async function validate(name, model, given, isVerbatim) {
-  const { value, issues } = await model["~standard"].validate(valueOf(given));
+  const { value, issues } = await applyModel(model, valueOf(given));
   if (issues) {
     const message = `the value does not match the model of table ${name}`;
     throw new Invalid(`${message}: ${summarise(issues)}`, issues);
@@ -83,8 +92,9 @@ async function validate(name, model, given, isVerbatim) {
   const stored = contentOf(value);
   if (stored instanceof RawJson) {
     if (stored.text === given.text) return stored;
-    const reread = await model["~standard"].validate(valueOf(stored));
-    if (!reread.issues && JSON.stringify(reread.value) === stored.text) return stored;
+    const reread = await applyModel(model, valueOf(stored));
+    const again = !reread.issues && contentOf(reread.value);
+    if (again instanceof RawJson && again.text === stored.text) return stored;
   }
   throw new Invalid(
     `the model of table ${name} rejects or changes its own output, so the value could not be ` +

@@ -1,5 +1,6 @@
 // Index queries. All pages come from one snapshot, and any peer can serve them.
 
+import { dateText } from "./dates.js";
 import { Invalid, Unusable, describe } from "./errors.js";
 import { query, textOf } from "./keys.js";
 import { decodeRow } from "./model.js";
@@ -31,7 +32,7 @@ const PAGE_ROWS = 500;
 /** @param {unknown} value */
 function term(value) {
   if (typeof value === "string") return JSON.stringify(value);
-  if (value instanceof Date && value.toJSON()) return JSON.stringify(value);
+  if (value instanceof Date) return JSON.stringify(dateText(value));
   if (Number.isFinite(value) || ["bigint", "boolean"].includes(typeof value)) return String(value);
   throw new Invalid(`an index key must be a string, number, boolean or Date, not ${String(value)}`);
 }

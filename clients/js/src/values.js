@@ -1,5 +1,6 @@
 // Values, rows and their wire formats.
 
+import { dateText } from "./dates.js";
 import { Decode, Invalid, describe } from "./errors.js";
 import { fromBase64, keyOf, utf8 } from "./keys.js";
 
@@ -82,11 +83,11 @@ export class Large {
 }
 
 /**
- * Rejects what `JSON.stringify` would silently corrupt.
+ * Normalises dates, and rejects what `JSON.stringify` would silently corrupt.
  * @this {any} @param {string} field @param {unknown} part
  */
 function faithful(field, part) {
-  if (part === null && this[field] instanceof Date) throw new Error("it contains an invalid Date");
+  if (this[field] instanceof Date) return dateText(this[field]);
   if (typeof part === "number" && !Number.isFinite(part)) throw new Error(`it contains ${part}`);
   if (typeof part === "bigint") throw new Error("it contains a bigint; write it as RawJson");
   if (typeof part !== "object" || part === null) return part;

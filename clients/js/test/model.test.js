@@ -35,7 +35,8 @@ test("models", async (t) => {
         const written = write(value);
         value.email = "changed too late";
         await written;
-        assert.equal((await raw.get("a")).text, JSON.stringify(ANN));
+        const stored = { ...ANN, born: "1990-01-02T03:04:05.000000Z" };
+        assert.equal((await raw.get("a")).text, JSON.stringify(stored));
         await db.batch().delete(users, "a").delete(users, "b").commit();
       }
       // An abandoned batch must not cause an unhandled rejection.
@@ -87,6 +88,39 @@ test("models", async (t) => {
     assert.equal(await db.table(1).count(), 0);
     assert.throws(() => db.table(1, { model: Date }), { name: "Invalid" });
     assert.throws(() => db.table(1, User), { name: "Invalid" });
+  });
+
+  const times = ["000", "001", "999"].map((micros) => `2027-01-01T10:00:00.123${micros}Z`);
+
+  await t.test("a Date keeps its microseconds in queries and when written back", async () => {
+    const model = z.object({ at: z.array(z.coerce.date()) });
+    const table = await db.createTable("times", { model, indexes: ["at"] });
+    const raw = db.table("times");
+    for (const time of times) await raw.put(time, { at: [time] });
+    await raw.put("all", { at: times });
+    const { at } = (await table.get("all")).value;
+    await table.put("all", { at: at.toReversed() });
+    assert.deepEqual((await raw.get("all")).value.at, times.toReversed());
+    const keys = async (terms) => (await table.query("at", terms).toArray()).map((it) => it.key);
+    assert.deepEqual(await keys({ is: new Date(times[0]) }), [times[0], "all"]);
+    assert.deepEqual(await keys({ from: at[1], to: at[2] }), [times[1], "all"]);
+    at[1].setUTCMilliseconds(0);
+    await table.put("all", { at });
+    assert.equal((await raw.get("all")).value.at[1], "2027-01-01T10:00:00.000000Z");
+  });
+
+  await t.test("an instant is stored exactly, or rejected", async () => {
+    const moving = z.any().transform((it) => ({ at: new Date(it.at ?? it.old) }));
+    const table = db.table(3, { model: moving });
+    await table.put("a", { old: times[1] });
+    for (const [value, message] of [
+      [{ old: times[1], ambiguous: times[2] }, /precision/],
+      [{ at: "2027-01-01T10:00:00.123456789Z" }, /precision/],
+      [{ at: new Date("+010000-01-01") }, /year/],
+    ]) {
+      await assert.rejects(table.put("a", value), { name: "Invalid", message });
+    }
+    assert.deepEqual((await db.table(3).get("a")).value, { at: times[1] });
   });
 
   await t.test("a default is generated once, and RawJson keeps its digits", async () => {

@@ -3,6 +3,7 @@
 import assert from "node:assert/strict";
 import { readFileSync } from "node:fs";
 import { describe, test } from "node:test";
+import { z } from "zod";
 import { anchorOf, rowHash, withAnchor } from "../src/hash.js";
 import { connect } from "../src/index.js";
 import { stage, written } from "./stage.js";
@@ -30,6 +31,18 @@ test("keys have the shared spelling", async (t) => {
       const sent = JSON.parse(peer.asked.at(-1).body);
       assert.deepEqual(sent, [{ table: "t", ...member, op: "delete" }]);
     }
+  }
+});
+
+test("instants have the shared text", async (t) => {
+  const peer = await stage(t, () => written);
+  const db = await connect(peer.address);
+  for (const { given, text } of load("times")) {
+    await db.table("t", { model: z.coerce.date() }).put("a", given);
+    assert.equal(JSON.parse(peer.asked.at(-1).body), text);
+    await db.table("t").patch("a", { at: [new Date(given)] });
+    assert.deepEqual(JSON.parse(peer.asked.at(-1).body), { at: [`${text.slice(0, -4)}000Z`] });
+    await assert.rejects(db.table("t").put(new Date(given), 1), { name: "Invalid" });
   }
 });
 

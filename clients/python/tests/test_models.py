@@ -1,6 +1,7 @@
 """Typed values, and Python's types for times and IDs."""
 
 import pickle
+from collections import deque
 from dataclasses import dataclass, field, replace
 from datetime import date, datetime, timedelta, timezone
 from decimal import Decimal
@@ -166,3 +167,27 @@ async def test_datetimes_serve_as_timestamps_and_reads_report_the_expiry(connect
 
     with pytest.raises(skeindb.Invalid, match="uncommitted"):
         await transact(db, uncommitted)
+
+
+def test_datetimes_are_normalised_in_every_pydantic_container(db, table):
+    pydantic = pytest.importorskip("pydantic")
+    oslo = ZoneInfo("Europe/Oslo")
+    times = [datetime(2026, 10, 25, 2, n, fold=1, tzinfo=oslo) for n in range(10)]
+    texts = [f"2026-10-25T01:0{n}:00.000000Z" for n in range(10)]
+    for annotation, value, stored in [
+        (set[datetime], set(times), texts),
+        (frozenset[tuple[int, datetime]], {(1, times[0])}, [[1, texts[0]]]),
+        (deque[datetime], deque(times), texts),
+        (dict[int, datetime], {2: times[0], 1: times[1]}, {"2": texts[0], "1": texts[1]}),
+        (dict[datetime, list[datetime]], {times[0]: times}, {texts[0]: texts}),
+        (set[str], {"2026-01-01T12:00:00Z"}, ["2026-01-01T12:00:00Z"]),
+    ]:
+        model = pydantic.create_model("Times", at=(annotation, ...))
+        db.table(table._id, model=model).put("a", model(at=value))
+        assert table.get("a").value == {"at": stored}
+    for annotation, value in (
+        (set[pydantic.SecretStr], {"a"}),
+        (dict[int, pydantic.SecretStr], {1: "a"}),
+    ):
+        with pytest.raises(skeindb.Invalid, match="asterisks"):
+            table.put("a", pydantic.RootModel[annotation](value))

@@ -6,6 +6,7 @@ import shutil
 import subprocess
 import sys
 import threading
+from datetime import datetime
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from urllib.parse import parse_qsl, urlsplit
@@ -15,7 +16,7 @@ from cell import ROOT
 from shells import done, each, in_both, transact
 
 import skeindb
-from skeindb.core import batch, hashing, values
+from skeindb.core import batch, hashing, pages, values
 
 VECTORS = Path(os.environ.get("SKEIN_VECTORS") or ROOT / "clients/vectors")
 
@@ -33,6 +34,17 @@ def test_hashes():
     for it in vectors["anchored"]:
         assert hashing.with_anchor(int(it["id"], 16), it["anchor"]) == int(it["result"], 16)
     assert hashing.anchor(int(hashing.new_id(77), 16)) == 77
+
+
+def test_times():
+    for it in load("times"):
+        time, text = datetime.fromisoformat(it["given"]), json.dumps(it["text"])
+        assert values.encode(time).data.decode() == text
+        path = pages.index_path(values.TableName("t"), "at", (), time, time, False, None)
+        query = dict(parse_qsl(urlsplit(path).query))
+        assert query["from"] == query["to"] == text
+        with pytest.raises(skeindb.Invalid):
+            values.key_bytes(time)
 
 
 def test_a_falsified_hash_fails(tmp_path):
@@ -140,7 +152,7 @@ async def perform(db, call, result):
             result["changes"].append([change.key, change.time, change.value])
 
 
-DIALOGUES = sorted({it.stem for it in VECTORS.glob("*.json")} - {"hash", "keys"})
+DIALOGUES = sorted({it.stem for it in VECTORS.glob("*.json")} - {"hash", "keys", "times"})
 CASES = [case for name in DIALOGUES for case in load(name)]
 
 

@@ -7,7 +7,9 @@ Pydantic models are recognised by their methods, so pydantic is never imported f
 from __future__ import annotations
 
 import json
-from collections.abc import Callable
+import re
+from collections import deque
+from collections.abc import Callable, Iterator
 from dataclasses import fields, is_dataclass
 from datetime import date, datetime, timedelta, timezone
 from decimal import Decimal
@@ -54,16 +56,55 @@ def _jsonable(value: Any) -> Any:
     raise TypeError(f"the type {type(value).__name__} is not supported")
 
 
+def _pydantic_text(native: Any) -> str | None:
+    """Pydantic's default JSON for the values that need correction."""
+    if isinstance(native, datetime):
+        return native.isoformat().replace("+00:00", "Z")
+    return "*" * 10 if hasattr(native, "get_secret_value") else None
+
+
+def _leaves(native: Any) -> Iterator[Any]:
+    if isinstance(native, tuple | set | frozenset):
+        for it in native:
+            yield from _leaves(it)
+    else:
+        yield native
+
+
+def _corrected_set(dumped: list[Any], native: Any) -> list[Any]:
+    """Matches the elements by text, and sorts them, because a set's order varies."""
+    by_text = {_pydantic_text(it): it for it in _leaves(native)}
+
+    def correct(it: Any) -> Any:
+        if isinstance(it, list):
+            return [correct(inner) for inner in it]
+        return _corrected(it, by_text.get(it)) if isinstance(it, str) else it
+
+    elements = correct(dumped)
+    try:
+        return sorted(elements)
+    except TypeError:
+        return sorted(elements, key=to_json)
+
+
 def _corrected(dumped: Any, native: Any) -> Any:
     """Corrects pydantic's JSON, which masks secrets, and whose datetimes do not sort in order."""
-    if hasattr(native, "get_secret_value") and dumped == "*" * 10:
+    if isinstance(dumped, str) and dumped == _pydantic_text(native):
+        if isinstance(native, datetime):
+            return _jsonable(native)
         raise ValueError("pydantic would store a secret as asterisks; add a field serialiser")
-    if isinstance(native, datetime):
-        return native if dumped == native.isoformat().replace("+00:00", "Z") else dumped
     if isinstance(dumped, dict) and isinstance(native, dict):
-        return {name: _corrected(it, native.get(name)) for name, it in dumped.items()}
-    if isinstance(dumped, list) and isinstance(native, list | tuple) and len(dumped) == len(native):
-        return [_corrected(*pair) for pair in zip(dumped, native, strict=True)]
+        # Keys of other types have become strings, so they are matched by position.
+        keys = native if len(native) == len(dumped) else dumped
+        return {
+            _corrected(name, key): _corrected(it, native.get(name if name in native else key))
+            for (name, it), key in zip(dumped.items(), keys, strict=True)
+        }
+    if isinstance(dumped, list):
+        if isinstance(native, set | frozenset):
+            return _corrected_set(dumped, native)
+        if isinstance(native, list | tuple | deque) and len(dumped) == len(native):
+            return [_corrected(*pair) for pair in zip(dumped, native, strict=True)]
     return dumped
 
 
@@ -78,10 +119,16 @@ def _expect(value: Any, *types: type) -> Any:
     return value
 
 
+def _datetime(stored: Any) -> datetime:
+    if re.search(r"[.,][0-9]{6}0*[1-9]", _expect(stored, str)):
+        raise ValueError(f"{stored} is not a whole number of microseconds")
+    return datetime.fromisoformat(stored.replace("Z", "+00:00"))
+
+
 _SCALARS: dict[Any, Loader] = {
     Any: lambda it: it,
     float: lambda it: float(_expect(it, float, int)),
-    datetime: lambda it: datetime.fromisoformat(_expect(it, str).replace("Z", "+00:00")),
+    datetime: _datetime,
     date: lambda it: date.fromisoformat(_expect(it, str)),
     timedelta: lambda it: timedelta(seconds=_expect(it, float, int)),
     UUID: lambda it: UUID(_expect(it, str)),
@@ -187,9 +234,11 @@ def _comparable(value: Any) -> Any:
     if is_dataclass(value):
         return type(value), [_comparable(getattr(value, it.name)) for it in fields(value)]
     if isinstance(value, dict):
-        return {name: _comparable(it) for name, it in value.items()}
-    if isinstance(value, list | tuple):
-        return [_comparable(it) for it in value]
+        return {_comparable(name): _comparable(it) for name, it in value.items()}
+    if isinstance(value, list | tuple | deque):
+        return tuple(map(_comparable, value))
+    if isinstance(value, set | frozenset):
+        return frozenset(map(_comparable, value))
     # In the hour that repeats when daylight saving ends, `==` is always false across time zones.
     return (datetime, _jsonable(value)) if isinstance(value, datetime) else value
 

@@ -6,6 +6,7 @@
 import { Collision, Invalid, LockLost, LockTimeout, OutcomeUnknown, Stale } from "./errors.js";
 import { randomHex } from "./hash.js";
 import { keyOf, spell, utf8 } from "./keys.js";
+import { runOf } from "./transaction.js";
 import { RawJson, checkOptions, secondsOf } from "./values.js";
 import { Backoff, now, sleep } from "./waiting.js";
 
@@ -67,6 +68,7 @@ export class Lock {
     }
     if (table.model) throw new Invalid("locks need a table without a model");
     const [lock, deadline] = [new Lock(router, table, key, ttl), now() + timeout];
+    await lock.#checkDurable(signal);
     for (const backoff = new Backoff(); !(await lock.#tryAcquire(signal)); ) {
       if (now() >= deadline) throw new LockTimeout(`${lock.#name} was not acquired in time`);
       await sleep(Math.min(backoff.next(), deadline - now()), signal);
@@ -104,7 +106,11 @@ export class Lock {
    */
   async guard(tx) {
     const row = await tx.get(this.#table, this.#key);
-    if (row.text !== this.#holder.text) throw this.#lost();
+    if (row.text === this.#holder.text) return;
+    if (row.readTime >= this.#token) throw this.#lost();
+    // A snapshot from before the acquisition proves nothing, so the transaction is retried.
+    runOf(tx).predatesLock = true;
+    throw new Error(`the snapshot predates ${this.#name}`);
   }
 
   [Symbol.asyncDispose]() {
@@ -118,6 +124,23 @@ export class Lock {
   #lost() {
     this.#validUntil = 0;
     return new LockLost(`${this.#name} is no longer held; stop the work that it protects`);
+  }
+
+  /**
+   * Detects an in-memory table, which rejects every read at a timestamp.
+   * @param {AbortSignal | undefined} signal
+   */
+  async #checkDurable(signal) {
+    const [router, table, key] = [this.#router, this.#table, this.#key];
+    const headers = { "read-txclock": 1 };
+    const call = { method: "GET", path: `${table.path}?key=${spell(key)}`, headers };
+    const response = await router.ask(call, router.hashOf(table, key), router.limit({ signal }));
+    if (response.status === 200) return;
+    const { kind } = response.refusal();
+    if (kind === "memory-table") {
+      throw new Invalid("locks need a table on disk, because an in-memory table can lose its rows");
+    }
+    if (kind !== "row-not-found" && kind !== "history-gone") throw response.error();
   }
 
   /** @param {AbortSignal | undefined} signal */

@@ -53,6 +53,8 @@ export class Run {
   #createUndone = false;
   /** The history no longer has a row at the timestamp of the snapshot. */
   overtaken = false;
+  /** The snapshot predates a lock that guards this attempt. */
+  predatesLock = false;
   done = false;
 
   /** @param {Router} router @param {Limit} limit @param {number} maxAge @param {boolean} settled */
@@ -63,9 +65,9 @@ export class Run {
     this.#settled = settled;
   }
 
-  /** Whether the rows that were read were never valid together. */
+  /** Whether the rows that were read and the locks were never valid together. */
   get torn() {
-    return this.#span !== undefined && this.#span.to < this.#span.from;
+    return this.predatesLock || (this.#span !== undefined && this.#span.to < this.#span.from);
   }
 
   /** @param {TableName} table @param {Uint8Array} key @returns {Promise<Version>} */
@@ -203,9 +205,16 @@ export class Run {
   }
 }
 
+/** Gives locks access to the attempt. @type {(tx: Transaction) => Run} */
+export let runOf;
+
 /** The handle passed to the `db.transact` callback. */
 export class Transaction {
   #run;
+
+  static {
+    runOf = (tx) => tx.#run;
+  }
 
   /** Use `db.transact`. @param {Run} run */
   constructor(run) {

@@ -71,6 +71,26 @@ test("locks", async (t) => {
     assert.deepEqual([(await data.get("guarded")).value, lock.remaining], [1, 0]);
   });
 
+  await t.test("a snapshot before the acquisition is a conflict, and not a loss", async () => {
+    const held = {};
+    const write = (key) => async (tx) => {
+      await tx.get(data, key);
+      held[key] ??= await locks.lock(key, { ttl });
+      await held[key].guard(tx);
+      tx.put(data, key, 1);
+    };
+    await db.transact(write("retried"));
+    assert.ok((await data.get("retried")).exists && held.retried.remaining > 0);
+    await assert.rejects(db.transact(write("once"), { tries: 1 }), { name: "Contention" });
+  });
+
+  await t.test("an in-memory table is rejected", async () => {
+    await peer.command("table", "create", "cache", "--keep", "memory", "--size", "1MiB");
+    const cache = db.table("cache");
+    await assert.rejects(cache.lock("a", { ttl }), { name: "Invalid", message: /in-memory/ });
+    assert.equal((await cache.get("a")).exists, false);
+  });
+
   await t.test("a cancelled acquisition leaves the lock free", async () => {
     const stop = new AbortController();
     const table = await through(losingOnce("POST", () => stop.abort()));

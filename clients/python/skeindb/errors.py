@@ -30,7 +30,7 @@ class OutcomeUnknown(Error):
 
 
 class Invalid(Error, ValueError):
-    """A setting or an argument is invalid. Nothing was sent."""
+    """A setting or an argument is invalid. No write was sent."""
 
     def __init__(self, what: str, why: str) -> None:
         super().__init__(f"{what}: {why}")

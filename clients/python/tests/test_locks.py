@@ -3,6 +3,7 @@
 import asyncio
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from uuid import uuid4
 
 import pytest
 from cell import eventually
@@ -119,3 +120,23 @@ def test_cancellation_after_an_unacknowledged_write_releases_the_lock(solo, tabl
 
     asyncio.run(main())
     assert not table.get("a")
+
+
+@pytest.mark.parametrize("why", ["in-memory", "model"])
+@in_both
+async def test_an_unsuitable_table_is_rejected(connect, solo, why):
+    settings = {"keep": "memory", "size": "1MiB"} if why == "in-memory" else {}
+    solo.create_table(name := f"t{uuid4().hex}", **settings)
+    table = (await connect(solo.http)).table(name, model=int if why == "model" else None)
+    with pytest.raises(skeindb.Invalid, match=why):
+        await done(table.lock("a", ttl=60))
+    assert not await done(table.get("a"))
+
+
+def test_a_snapshot_before_the_acquisition_is_a_conflict_and_not_a_loss(db, table):
+    def write(tx):
+        tx.get(table, "n")
+        tx.hold(table.lock("a", ttl=60))
+
+    with pytest.raises(skeindb.Contention):
+        db.transact(write, tries=1)

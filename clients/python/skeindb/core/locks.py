@@ -14,9 +14,21 @@ from ..errors import Collision, Error, Invalid, LockLost, LockTimeout, OutcomeUn
 from . import requests
 from .batch import Op
 from .effects import Steps
+from .http import Call
 from .peers import Peers
 from .transaction import Run
-from .values import Duration, Key, Missing, Row, TableName, encode, key_bytes, key_text, seconds
+from .values import (
+    Duration,
+    Key,
+    Missing,
+    Row,
+    TableName,
+    encode,
+    key_bytes,
+    key_text,
+    quote,
+    seconds,
+)
 
 ABANDON_SECONDS = 5.0
 """The time limit for undoing an acquisition that failed or was cancelled."""
@@ -33,6 +45,8 @@ class Lease:
         wait = timeout.total_seconds() if isinstance(timeout, timedelta) else timeout
         if not isinstance(wait, int | float) or not 0 <= wait:
             raise Invalid("timeout", f"expected zero or more seconds, not {timeout!r}")
+        if table._model is not None:
+            raise Invalid("table", "locks need a table without a model")
         self.table = table
         self.key = key_text(key_bytes(key))
         self.token = self.version = 0
@@ -40,6 +54,7 @@ class Lease:
         self._owner = encode(os.urandom(16).hex())
         self._wait_until = monotonic() + wait
         self._backoff = requests.Backoff()
+        self._is_durable = False
         self._is_released = False
         self._pending_kind = ""
         self._pending_ids: list[str] = []
@@ -77,7 +92,22 @@ class Lease:
         self._committed(written.time)
         self._pending_ids.clear()
 
+    def _check_durable(self, peers: Peers, deadline: float) -> Steps[None]:
+        """Detects an in-memory table, which rejects every read at a timestamp."""
+        key = key_bytes(self.key)
+        call = Call("GET", f"{self.table._path}?key={quote(key)}", "read-txclock: 1\r\n")
+        response = yield from requests.run(peers, call, peers.hash_of(self.table, key), deadline)
+        kind = None if response.status == 200 else response.refusal().kind
+        if kind == "memory-table":
+            why = "locks need a table on disk, because an in-memory table can lose its rows"
+            raise Invalid("table", why)
+        if kind not in (None, "row-not-found", "history-gone"):
+            raise response.error()
+        self._is_durable = True
+
     def try_acquire(self, peers: Peers, deadline: float) -> Steps[bool]:
+        if not self._is_durable:
+            yield from self._check_durable(peers, deadline)
         begun = monotonic()
         try:
             yield from self._write(peers, "create", deadline)
@@ -107,7 +137,10 @@ class Lease:
 
     def check(self, run: Run, row: Row[object] | Missing) -> None:
         """Checks the lock's row in a transaction by its owner, which renewals do not change."""
-        if row.raw != self._owner:
-            # A snapshot from before the acquisition proves nothing, so the transaction is retried.
-            run.overtaken |= row.read_time < self.token
+        if row.raw == self._owner:
+            return
+        if self.token <= row.read_time:
             raise LockLost(self.key)
+        # A snapshot from before the acquisition proves nothing, so the transaction is retried.
+        run.predates_lock = True
+        raise Stale(self.token)

@@ -32,11 +32,12 @@ class Run:
         self.reads: dict[Name, tuple[TableName, State]] = {}
         self.writes: dict[Name, Op] = {}
         self.overtaken = False
+        self.predates_lock = False
         self.create_undone = False
         self.done = False
 
     def is_torn(self) -> bool:
-        return self.span is not None and self.span[1] < self.span[0]
+        return self.predates_lock or self.span is not None and self.span[1] < self.span[0]
 
     def _check_running(self) -> None:
         if self.done:

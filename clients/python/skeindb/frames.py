@@ -2,8 +2,8 @@
 
 A frame has the columns `key` and `time` (a timestamp in UTC); `author` in a cell with users; and
 `deleted` if the scan shows deletions. Values that are objects get a column for each field, and
-other values the column `value`. A field whose name is taken becomes `value.NAME`. The argument
-`values` changes that:
+other values the column `value`. A field with one of the four reserved names becomes `value.NAME`,
+which `write_frame` reverses. The argument `values` changes the columns:
 
 | `values` | columns |
 | --- | --- |
@@ -17,6 +17,7 @@ other values the column `value`. A field whose name is taken becomes `value.NAME
 from __future__ import annotations
 
 import os
+import re
 import sys
 from collections import deque
 from collections.abc import Iterator
@@ -45,7 +46,8 @@ Values: TypeAlias = "pa.Schema | pa.DataType | Literal['json', 'bytes'] | None"
 
 BLOCK_BYTES = 1 << 20
 
-_OWN = ("key", "time", "author", "deleted")
+# Names that look escaped are escaped again, so that the mapping is reversible.
+_RESERVED = re.compile(r"(value\.)*(key|time|author|deleted)")
 _HEAD = [
     ("key", pa.string()),
     ("keyBase64", pa.string()),
@@ -55,6 +57,11 @@ _HEAD = [
     ("encoded", pa.bool_()),
 ]
 _ADVICE = 'pass their types as `values`, or read them with values="json" or values="bytes"'
+
+
+def field_name(column: str) -> str:
+    """The name of the field that a column holds."""
+    return column.removeprefix("value.") if _RESERVED.fullmatch(column) else column
 
 
 def _without_times(type: pa.DataType) -> pa.DataType:
@@ -178,9 +185,7 @@ class Layout:
         if pa.types.is_struct(value.type):
             names = [field.name for field in value.type]
             for name, column in zip(names, value.flatten(), strict=True):
-                while name in columns or name in _OWN:
-                    name = f"value.{name}"
-                columns[name] = column
+                columns[f"value.{name}" if _RESERVED.fullmatch(name) else name] = column
         else:
             columns["value"] = value
         if self.text == "bytes":
@@ -283,12 +288,20 @@ def rows_of(frame: object, key: str, value: str | None) -> Iterator[tuple[Key, o
     for what, name in ("key", key), ("value", key if value is None else value):
         if name not in names:
             raise Invalid(what, f"the frame has no column {name!r}; its columns are {names}")
+    columns: dict[str, str] = {}
+    for name in names:
+        if value is None and not name == key == "key":
+            if columns.setdefault(field := field_name(name), name) != name:
+                why = f"the columns {field!r} and 'value.{field}' name the same field; drop one"
+                raise Invalid("frame", why)
     for batch in table.to_batches(max_chunksize=4096):
         try:
             rows = batch.to_pylist(maps_as_pydicts="strict")
         except (KeyError, ValueError, OverflowError) as why:
             raise Invalid("frame", f"a value cannot be converted: {why}") from None
         for row in rows:
-            stored = row if value is None else row[value]
-            found = row.pop(key) if key == "key" else row[key]
+            stored = (
+                {field: row[it] for field, it in columns.items()} if value is None else row[value]
+            )
+            found = row[key]
             yield str(found) if type(found) is int else found, stored

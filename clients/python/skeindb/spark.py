@@ -59,7 +59,7 @@ class SkeinDataSource(DataSource):
             if [it.name for it in members] == ["value"]:
                 values = members[0].type
             else:
-                values = pa.schema([it.with_name(it.name.removeprefix("value.")) for it in members])
+                values = pa.schema([it.with_name(frames.field_name(it.name)) for it in members])
             layout = frames.sample(scan, self.options.get("values", values))
         return _Reader(scan.parts(), layout, wanted)
 

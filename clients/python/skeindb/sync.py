@@ -439,14 +439,15 @@ class Table(TypedTable[V]):
         The column `key` holds the keys. Each value is an object of all columns (except a key column
         named "key"), or the content of the column `value`. Rows are written in batches, so a failed
         call may have written some of them. Repeating the call is safe, and with the same `job`, it
-        skips the batches that have committed. The timeout applies to each batch.
+        skips the batches that have committed. A job must write each key only once. The timeout
+        applies to each batch.
         """
         from . import frames
 
-        batches = bulk.prepare(self, frames.rows_of(frame, key, value), expires)
+        batches = bulk.prepare(self, frames.rows_of(frame, key, value), expires, job)
         for it in batches:
-            self._client._do(bulk.write, it, job)
-        return sum(it.rows for it in batches)
+            self._client._do(bulk.write, self, it, job)
+        return sum(len(it.keys) for it in batches)
 
     def create_index(self, name: str, pointer: str | None = None, *, unique: bool = False) -> None:
         """Creates an index on a JSON Pointer, by default `/name`, unless the same index exists.

@@ -1,9 +1,10 @@
 """Reading and writing data frames."""
 
 import pickle
+from dataclasses import dataclass, field
 from datetime import datetime, timezone
 from decimal import Decimal
-from uuid import uuid4
+from uuid import UUID, uuid4
 
 import pytest
 from shells import done, in_both
@@ -149,7 +150,7 @@ def test_a_retried_job_adds_no_version_and_keeps_later_writes(db, table, monkeyp
     assert [row.key for row in table.scan(pick="between")] == list("aabcde")
     table.write_frame(frame, job="second", expires="1h")
     assert table.get("a").value == {"n": 0}
-    table.write_frame(frame, value="n", job="second")
+    table.write_frame(frame, value="n", job="third")
     assert [row.value for row in table.scan()] == [0, 1, 2, 3, 4]
 
 
@@ -184,3 +185,59 @@ def test_duckdb_streams_one_snapshot_repeatedly_and_reports_errors(db, table):
     stream = table.scan(slices=4).to_stream()
     with pytest.raises(duckdb.Error, match="later rows"):
         duckdb.sql("select count(*) from stream").fetchall()
+
+
+@in_both
+async def test_a_job_ignores_row_order_and_rejects_other_values(connect, solo, table, monkeypatch):
+    monkeypatch.setattr(bulk, "BATCH_ROWS", 2)
+    own = (await connect(solo.http)).table(table._id)
+    frame = pa.table({"key": list("abc"), "n": [1, 2, 3], "other": [4, 5, 6]})
+    await done(own.write_frame(frame, value="n", job="load"))
+    table.put("a", "later")
+    await done(own.write_frame(frame.take([2, 1, 0]), value="n", job="load"))
+    assert table.get("a").value == "later"
+    with pytest.raises(skeindb.Refused, match="job 'load' .* use a new job name"):
+        await done(own.write_frame(frame, value="other", job="load"))
+    await done(own.write_frame(frame, key="other", value="n", job="load"))
+    assert [row.key for row in table.scan(pick="between")] == list("456aabc")
+
+
+def test_a_job_fills_a_table_that_another_client_has_recreated(solo, db):
+    table = db.table(f"t{uuid4().hex}")
+    with skeindb.connect(solo.http) as other:
+        for _ in range(2):
+            other.create_table(table.name)
+            assert table.write_frame(pa.table({"key": ["a"]}), job="load") == table.count() == 1
+            other.drop_table(table.name)
+
+
+def test_a_frame_stores_the_output_of_the_model(db, table):
+    @dataclass
+    class Booking:
+        start: datetime
+        status: str = "open"
+        id: UUID = field(default_factory=uuid4)
+
+    typed = db.table(table._id, model=Booking)
+    frame = pa.table({"key": ["a"], "start": ["2027-01-01T12:00:00+02:00"]})
+    with pytest.raises(skeindb.Invalid, match="different value each time"):
+        typed.write_frame(frame, job="load")
+    with pytest.raises(skeindb.Invalid, match="microseconds"):
+        typed.write_frame(pa.table({"key": ["a"], "start": ["2027-01-01T10:00:00.000000001Z"]}))
+    typed.write_frame(frame)
+    id = str(typed.get("a").value.id)
+    for _ in range(2):
+        typed.write_frame(frame.append_column("id", [[id]]), job="load")
+    stored = {"start": "2027-01-01T10:00:00.000000Z", "status": "open", "id": id}
+    assert [row.value for row in table.history("a")] == [stored, stored]
+
+
+def test_a_scanned_frame_is_written_back_with_its_field_names(db, table):
+    names = ["value.time", "time", "key", "author", "value.deleted", "value.other"]
+    value = {name: number for number, name in enumerate(names)}
+    fill(db, table, {"a": value, "b": {}})
+    frame = table.scan().to_arrow()
+    with pytest.raises(skeindb.Invalid, match="'time' and 'value.time'"):
+        table.write_frame(frame)
+    table.write_frame(frame.drop_columns("time"))
+    assert [row.value for row in table.scan()] == [value, dict.fromkeys(names)]

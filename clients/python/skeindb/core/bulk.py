@@ -1,25 +1,26 @@
 """Idempotent bulk writes, for data frames and for the tasks of distributed jobs.
 
 Rows are written by key, so a retry never adds a row. With a job name, each batch's transaction ID
-is a hash of that name and the batch's content, so a retry does not add a version either. Tasks need
-no coordination, and a task that produces different rows on a retry gets different IDs.
+is a hash of that name, the table's ID and the batch's keys, so a retry adds no version either.
+The values are not hashed, so the server rejects a job that repeats a batch with different values.
 """
 
 from __future__ import annotations
 
 import itertools
+import json
 from collections.abc import Iterable
 from time import monotonic
 from typing import NamedTuple
 
-from ..errors import Aborted, Decode, Invalid
+from ..errors import Aborted, Decode, Invalid, Refused, Unusable
 from . import requests
-from .batch import op
+from .batch import Op, op
 from .effects import Sleep, Steps
 from .http import Call
 from .models import load
-from .peers import Peers
-from .values import Expires, Key, TableName, decode, key_text
+from .peers import Peers, Topology
+from .values import MALFORMED, Expires, Key, TableName, decode, encode, key_text
 
 BATCH_ROWS = 1000
 BATCH_BYTES = 1 << 20
@@ -27,45 +28,92 @@ BATCH_BYTES = 1 << 20
 
 class EncodedBatch(NamedTuple):
     body: bytes
-    rows: int
+    keys: list[bytes]
+
+
+def _encode_row(table: TableName, it: Op, job: str | None) -> bytes:
+    """Replaces the value with the output of the table's model, as `put` would store it."""
+    if it.raw and table._model is not None:
+        key = key_text(it.key)
+        raw = op(table, it.key, "update", load(table._model, key, decode(it.raw))).raw
+        if job and raw != encode(load(table._model, key, decode(it.raw))):
+            raise Invalid(
+                "job",
+                "the model generates a different value each time, such as a random ID, so a retry "
+                "would not match; add that field to the frame, or omit `job`",
+            )
+        it = it._replace(raw=raw)
+    return it.json()
 
 
 def prepare(
-    table: TableName, rows: Iterable[tuple[Key, object]], expires: Expires
+    table: TableName, rows: Iterable[tuple[Key, object]], expires: Expires, job: str | None
 ) -> list[EncodedBatch]:
     """Validates and encodes all rows, so that an invalid row is found before any write."""
-    untyped, keys, size = TableName(table.name), set(), 0
-    batches: list[list[bytes]] = []
+    if job is not None and not (isinstance(job, str) and job):
+        raise Invalid("job", f"expected a non-empty string, but got {job!r}")
+    untyped = TableName(table.name)
+    ops: dict[bytes, bytes] = {}
     for number, (key, value) in enumerate(rows):
         try:
             it = op(untyped, key, "update", value, None, expires)
-            if it.raw and table._model is not None:
-                load(table._model, key_text(it.key), decode(it.raw))
+            encoded = _encode_row(table, it, job)
         except (Invalid, Decode) as why:
             raise Invalid("frame", f"at position {number}: {why}") from None
-        if it.key in keys:
+        if it.key in ops:
             raise Invalid("frame", f"the key {key!r} occurs more than once")
-        keys.add(it.key)
+        ops[it.key] = encoded
+    batches: list[list[bytes]] = []
+    size = 0
+    # Sorting gives a retry the same batches, whatever the order of its rows.
+    for key in sorted(ops):
         if not batches or BATCH_ROWS <= len(batches[-1]) or BATCH_BYTES <= size:
             batches.append([])
             size = 0
-        batches[-1].append(it.json())
-        size += len(batches[-1][-1])
-    return [EncodedBatch(b"[%s]" % b",".join(ops), len(ops)) for ops in batches]
+        batches[-1].append(key)
+        size += len(ops[key])
+    return [EncodedBatch(b"[%s]" % b",".join(ops.pop(key) for key in it), it) for it in batches]
 
 
-def write(peers: Peers, batch: EncodedBatch, job: str | None, deadline: float) -> Steps[None]:
+def _table_id(peers: Peers, table: TableName, deadline: float) -> Steps[int | str]:
+    """Asks a peer, because the cached topology may predate the table's recreation."""
+    if table._id is not None:
+        return table._id
+    response = yield from requests.run(peers, Call("GET", "/flock"), None, deadline)
+    if response.status != 200:
+        raise response.error()
+    try:
+        # An unlisted name is either an ID in text form, or one that the write will reject.
+        return Topology(json.loads(response.body)).tables.get(table.name, table.name)
+    except MALFORMED as why:
+        raise Unusable(f"a peer sent an invalid topology: {why!r}") from None
+
+
+def write(
+    peers: Peers, table: TableName, batch: EncodedBatch, job: str | None, deadline: float
+) -> Steps[None]:
     from hashlib import sha256
 
-    if job is not None and not (isinstance(job, str) and job):
-        raise Invalid("job", f"expected a non-empty string, but got {job!r}")
     call, backoff = Call("POST", "/batch-write", "", batch.body), requests.Backoff()
+    if job is None:
+        yield from requests.write(peers, call, None, deadline)
+        return
+    table_id = yield from _table_id(peers, table, deadline)
+    keys = [key_text(key) for key in batch.keys]
     # An aborted ID stays aborted, so every retry of the task follows the same sequence of IDs.
     for attempt in itertools.count():
-        id = job and sha256(b"%d %s\0%s" % (attempt, job.encode(), batch.body)).hexdigest()
+        id = sha256(json.dumps([attempt, job, table_id, keys]).encode()).hexdigest()
         try:
             yield from requests.write(peers, call, None, deadline, id)
             return
+        except Refused as error:
+            if error.kind != "transaction-id-reused":
+                raise
+            detail = (
+                f"job {job!r} has already sent the keys from {keys[0]!r} to {keys[-1]!r} with "
+                "different values or a different expiry; use a new job name"
+            )
+            raise Refused(error.status, error.kind, detail, error.request_id) from None
         except Aborted:
             if deadline <= monotonic() + (pause := backoff.next()):
                 raise

@@ -215,7 +215,7 @@ export class Router {
     }
     const millisLeft = () => Math.max(0, Math.min(deadline - now(), this.attemptTimeout));
     try {
-      let [tried, last] = [0, "timed out before the first attempt"];
+      let [tried, first, last] = [0, "", "timed out before the first attempt"];
       for (const backoff = new Backoff(); ; ) {
         let pause = backoff.next();
         const lasting = [];
@@ -242,11 +242,14 @@ export class Router {
             if (fault.lasting) lasting.push(fault.lasting);
             last = fault.message;
           }
+          first ||= last;
           this.pool.check(signal);
           this.suspect();
         }
         if (lasting.length === order.length) throw lasting[0];
         if (now() + pause >= deadline) {
+          // The deadline may have cut the last attempt short, which would hide the cause.
+          if (first && first !== last) last += `; first: ${first}`;
           throw new Unavailable(`no peer served the request in ${tried} attempts; last: ${last}`);
         }
         await sleep(pause, signal);

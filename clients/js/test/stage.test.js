@@ -152,3 +152,9 @@ test("the cache drops the least recently used row", async (t) => {
   for (const key of "abacab") await table.get(key, { at: 9 });
   assert.equal(peer.asked.map(({ query }) => query.get("key")).join(""), "abcb");
 });
+
+test("a timeout in the last attempt does not hide an earlier failure", async (t) => {
+  const replies = [{ status: 503, problem: "unavailable" }];
+  const db = await connect((await stage(t, () => replies.pop() ?? never())).address);
+  await assert.rejects(db.table("t").get("a", { timeout: 2000 }), /timed out; first: .*on stage/);
+});

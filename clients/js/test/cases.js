@@ -175,12 +175,11 @@ export const cases = {
     await fails("Invalid", () => t.query("born", { is: invalid }));
   },
 
-  async "a new table can hold a lock"({ db, t }) {
-    const locks = await db.createTable(`locks${t.id}`);
-    const lock = await locks.lock("a", { ttl: "10m" });
-    same((await locks.get("a")).time, lock.token);
+  async "a table can hold a lock"({ t }) {
+    const lock = await t.lock("a", { ttl: "10m" });
+    same((await t.get("a")).time, lock.token);
     await lock.release();
-    same([await locks.count(), await db.dropTable(locks.name)], [0, true]);
+    same(await t.count(), 0);
   },
 
   async "a transaction keeps the TTL of its own earlier write"({ db, t }) {

@@ -62,7 +62,7 @@ export async function startServer() {
   const args = [
     ...["-c", SUPERVISOR, "sh", folder, program, "serve", "--solo", "--init", data],
     ...["--http-addr", "127.0.0.1:0", "--admin-addr", "127.0.0.1:0", "--ready-file", readyFile],
-    ...["--log-level", "error", "--sparse-log"],
+    ...["--log-level", "error", "--sparse-log", "--disk-reserve", "0"],
   ];
   // In its own process group, the supervisor survives Ctrl-C and can clean up.
   const child = spawn("/bin/sh", args, { env, detached: true, stdio: ["pipe", "ignore", "pipe"] });

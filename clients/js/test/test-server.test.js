@@ -2,7 +2,7 @@
 
 import assert from "node:assert/strict";
 import { execFile } from "node:child_process";
-import { mkdirSync, mkdtempSync, readdirSync, rmSync, symlinkSync } from "node:fs";
+import { mkdirSync, mkdtempSync, readdirSync, rmSync, symlinkSync, writeFileSync } from "node:fs";
 import { tmpdir } from "node:os";
 import { test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
@@ -43,4 +43,12 @@ test("a missing binary is reported", async (t) => {
   const { stderr, files } = await run(t, "bin", "", { SKEIN: "/missing/skein" });
   assert.match(stderr, /the test server \(\/missing\/skein\) did not start: .*(not found|No such)/);
   assert.deepEqual(files(), []);
+});
+
+test("the server reserves no disk space", async (t) => {
+  const folder = mkdtempSync(`${tmpdir()}/skeindb-`);
+  t.after(() => rmSync(folder, { recursive: true }));
+  writeFileSync(`${folder}/echo`, '#!/bin/sh\necho "$@" >&2', { mode: 0o755 });
+  const { stderr } = await run(t, "bin", "", { SKEIN: `${folder}/echo` });
+  assert.match(stderr, /--disk-reserve 0\b/);
 });

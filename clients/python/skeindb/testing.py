@@ -46,6 +46,8 @@ class Server:
             command += ["--sparse-log", *flags]
             # Settings for a real server, such as its backup target, must not apply to this one.
             env = {name: it for name, it in os.environ.items() if not name.startswith("SKEIN_")}
+            # A flag cannot be repeated, whereas a variable lets `flags` override it.
+            env["SKEIN_DISK_RESERVE"] = "0"
             with log.open("wb") as output:
                 server = subprocess.Popen(
                     [*command, folder / "data"],

@@ -1,6 +1,7 @@
 """The temporary server and its fixtures."""
 
 import os
+import re
 import socket
 import subprocess
 import sys
@@ -8,7 +9,7 @@ import sysconfig
 import tempfile
 
 import pytest
-from cell import SKEIN, eventually
+from cell import ROOT, SKEIN, eventually
 
 import skeindb
 from skeindb.testing import Server
@@ -67,3 +68,23 @@ def test_the_binary_comes_from_the_variable_then_the_package_then_the_path(tmp_p
     monkeypatch.setenv("SKEIN", "/no/such/file")
     with pytest.raises(skeindb.Invalid, match="/no/such/file"):
         Server()
+
+
+def test_the_readme_fixture_applies_a_schema_and_deploys_an_app(tmp_path):
+    blocks = re.findall(
+        r"```python\n(.*?)```", (ROOT / "clients/python/README.md").read_text(), re.S
+    )
+    [example] = [it for it in blocks if "pytest.fixture" in it]
+    (tmp_path / "test_example.py").write_text(example)
+    (tmp_path / "app.schema").write_text("table users { unique: email; };")
+    (tmp_path / "greeter.js").write_text("export const greet = (it) => `Hello, ${it.name}`")
+    subprocess.run([sys.executable, "-m", "pytest", "-q"], cwd=tmp_path, check=True)
+
+
+def test_the_disk_reserve_is_zero_unless_a_flag_sets_it():
+    with Server("--disk-reserve", "1000000GiB") as server, skeindb.connect(server.url) as db:
+        with pytest.raises(skeindb.Refused, match="disk-full"):
+            db.table(1).put("a", 1)
+    # The help text shows the variables that the server has received.
+    with pytest.raises(skeindb.Unavailable, match="SKEIN_DISK_RESERVE=0"):
+        Server("--help")

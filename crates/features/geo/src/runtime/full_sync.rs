@@ -1,7 +1,7 @@
 //! Runs the full sync of a range, page by page. See `rules/full_sync.rs` for the merge rules.
 
 use super::link::{GeoLink, TURN};
-use super::progress::{ProgressKey, ProgressRow};
+use super::progress::{GeoProgress, ProgressKey, ProgressRow};
 use super::source::CHUNK_BYTES;
 use super::{GeoError, copied_scan};
 use crate::rules::coverage::Coverage;
@@ -144,9 +144,13 @@ impl GeoLink<'_> {
         if full_sync.next.is_none() && !full_sync.deletes {
             (full_sync.next, full_sync.deletes) = (full_sync.listed.first().cloned(), true);
         }
-        let replaced = earlier.filter(|it| (it.site, it.at) != (full_sync.site, full_sync.at));
-        let abandon = |full_sync| progress.abandon(group, range.id, self.run.home.site, &full_sync);
-        self.store(&mut progress_row, &full_sync, replaced.map(abandon).unwrap_or_default()).await?;
+        match earlier.filter(|it| (it.site, it.at) != (full_sync.site, full_sync.at)) {
+            Some(replaced) => {
+                progress_row.value = Some(full_sync.clone());
+                progress_row.time = self.abandon(group, range, &replaced, progress_row.op()).await?;
+            }
+            None => self.store(&mut progress_row, &full_sync).await?,
+        }
         let mut work = FullSync {
             link: self,
             group,
@@ -166,10 +170,7 @@ impl GeoLink<'_> {
             let Some(fetched) = fetched else {
                 // The other cell no longer has the history at that timestamp, so the full sync
                 // restarts.
-                let progress = self.cell.progress(group, None).await?;
-                let mut ops = progress.abandon(group, range.id, self.run.home.site, &full_sync);
-                ops.push(progress_row.without_value().op());
-                self.cell.commit(ops).await?;
+                self.abandon(group, range, &full_sync, progress_row.without_value().op()).await?;
                 return Err(GeoError::Changed);
             };
             self.record_seen(group, position, state, &fetched.rows).await?;
@@ -177,7 +178,7 @@ impl GeoLink<'_> {
             let (applied, following) =
                 join(work.page(&mut full_sync, fetched), OptionFuture::from(following)).await;
             applied?;
-            self.store(&mut progress_row, &full_sync, Vec::new()).await?;
+            self.store(&mut progress_row, &full_sync).await?;
             page = following.transpose()?;
         }
         if full_sync.next.is_some() || (!full_sync.deletes && 0 < full_sync.deletions) {
@@ -236,32 +237,52 @@ impl GeoLink<'_> {
         state: &SourceState,
         rows: &[Copied],
     ) -> Result<(), GeoError> {
-        let mut ops = Vec::new();
-        for (site, mut progress) in self.cell.progress(group, None).await?.0 {
-            if site == self.run.home.site {
-                continue;
+        let record = |progress: GeoProgress| {
+            let mut ops = Vec::new();
+            for (site, mut progress) in progress.0 {
+                if site == self.run.home.site {
+                    continue;
+                }
+                let mut seen = self.seen_with(group, site, &progress, state, state.seen_of(site))?;
+                let indexed = state.indexed_after[position].next()..=self.cell.latest_origin();
+                let own =
+                    rows.iter().map(|row| row.origin).filter(|it| it.site == site && site == state.site);
+                seen.last_write = own
+                    .map(|it| it.time)
+                    .filter(|it| indexed.contains(it))
+                    .fold(seen.last_write, TxClock::max);
+                ops.extend(progress.edit(group, &|_, it| it.seen = seen));
             }
-            let mut seen = self.seen_with(group, site, &progress, state, state.seen_of(site))?;
-            let indexed = state.indexed_after[position].next()..=self.cell.latest_origin();
-            let own = rows.iter().map(|row| row.origin).filter(|it| it.site == site && site == state.site);
-            seen.last_write =
-                own.map(|it| it.time).filter(|it| indexed.contains(it)).fold(seen.last_write, TxClock::max);
-            ops.extend(progress.edit(group, &|_, it| it.seen = seen));
-        }
-        self.cell.commit_if_any(ops).await
+            Ok(ops)
+        };
+        self.run.commit_progress(group, &record).await.map(drop)
     }
 
-    /// Saves the full sync's progress row in the same transaction as `ops`.
+    /// Saves the full sync's progress row.
     async fn store(
         &self,
         progress_row: &mut ProgressRow<RangeSync>,
         full_sync: &RangeSync,
-        mut ops: Vec<RowOp>,
     ) -> Result<(), GeoError> {
         progress_row.value = Some(full_sync.clone());
-        ops.push(progress_row.op());
-        progress_row.time = Some(self.cell.commit(ops).await?);
+        progress_row.time = Some(self.cell.commit(vec![progress_row.op()]).await?);
         Ok(())
+    }
+
+    /// Gives up an unfinished full sync. `op` replaces or deletes its progress row.
+    async fn abandon(
+        &self,
+        group: &GeoGroup,
+        range: &GeoRange,
+        full_sync: &RangeSync,
+        op: RowOp,
+    ) -> Result<Option<TxClock>, GeoError> {
+        let abandon = |progress: GeoProgress| {
+            let mut ops = progress.abandon(group, range.id, self.run.home.site, full_sync);
+            ops.push(op.clone());
+            Ok(ops)
+        };
+        self.run.commit_progress(group, &abandon).await
     }
 
     /// Returns `None` if the other cell no longer has history at the sync's timestamp.
@@ -317,43 +338,47 @@ impl GeoLink<'_> {
             home.former.into_iter().filter(|(site, _)| full_sync.coverage.marks.of(*site) != TxClock::ZERO);
         let marks =
             former.fold(full_sync.coverage.marks.clone(), |marks, (site, time)| marks.with(site, time));
-        let mut ops = vec![progress_row.without_value().op()];
-        let (progress, now) = (self.cell.progress(group, None).await?, self.cell.present_cut().await?);
-        let is_beyond_retention = !full_sync.is_anti_entropy
-            && full_sync.cleans.is_none()
-            && progress.marks(range.id).of(full_sync.site) != TxClock::ZERO;
-        let anti_entropy =
-            [Origin { time: full_sync.at, site: full_sync.site }, Origin { time: now, site: home.site }];
-        for (site, mut progress) in progress.0 {
-            if site == home.site && !full_sync.recovers && !planted::is(Bug::OwnWritesAgain) {
-                continue;
+        let (deletion, now) = (progress_row.without_value().op(), self.cell.present_cut().await?);
+        let advance = |progress: GeoProgress| {
+            let mut ops = vec![deletion.clone()];
+            let is_beyond_retention = !full_sync.is_anti_entropy
+                && full_sync.cleans.is_none()
+                && progress.marks(range.id).of(full_sync.site) != TxClock::ZERO;
+            let anti_entropy =
+                [Origin { time: full_sync.at, site: full_sync.site }, Origin { time: now, site: home.site }];
+            for (site, mut progress) in progress.0 {
+                if site == home.site && !full_sync.recovers && !planted::is(Bug::OwnWritesAgain) {
+                    continue;
+                }
+                let mut arrived = progress.of(range.id);
+                let (before, theirs) = (arrived.gaps.clone(), full_sync.coverage.gaps_of(site));
+                let taken =
+                    if full_sync.is_anti_entropy { full_sync.own_marks.of(site) } else { TxClock::MAX };
+                arrived.gaps.fill(marks.of(site).min(taken), theirs);
+                if arrived.gaps != before {
+                    arrived.synced = arrived.synced.max(before.end().min(marks.of(site)));
+                }
+                if !full_sync.is_anti_entropy && arrived.watermark < marks.of(site) {
+                    arrived.gaps.add_within(theirs, arrived.watermark, marks.of(site));
+                    (arrived.watermark, arrived.synced) = (marks.of(site), marks.of(site));
+                }
+                if full_sync.cleans.is_some() {
+                    // Clear the record of the abandoned sync, because this sync has removed the
+                    // rows that the watermarks did not cover. If the site's cell is lost, its
+                    // watermark would never reach the recorded timestamp.
+                    arrived.abandoned = TxClock::ZERO;
+                }
+                if is_beyond_retention {
+                    arrived.anti_entropy = Some(anti_entropy);
+                } else if site == full_sync.site && arrived.is_anti_entropy_due(&full_sync.coverage.marks) {
+                    arrived.anti_entropy = None;
+                }
+                progress.set(group, range.id, arrived);
+                ops.push(progress.op());
             }
-            let mut arrived = progress.of(range.id);
-            let (before, theirs) = (arrived.gaps.clone(), full_sync.coverage.gaps_of(site));
-            let taken = if full_sync.is_anti_entropy { full_sync.own_marks.of(site) } else { TxClock::MAX };
-            arrived.gaps.fill(marks.of(site).min(taken), theirs);
-            if arrived.gaps != before {
-                arrived.synced = arrived.synced.max(before.end().min(marks.of(site)));
-            }
-            if !full_sync.is_anti_entropy && arrived.watermark < marks.of(site) {
-                arrived.gaps.add_within(theirs, arrived.watermark, marks.of(site));
-                (arrived.watermark, arrived.synced) = (marks.of(site), marks.of(site));
-            }
-            if full_sync.cleans.is_some() {
-                // Clear the record of the abandoned sync, because this sync has removed the rows
-                // that the watermarks did not cover. If the site's cell is lost, its watermark
-                // would never reach the recorded timestamp.
-                arrived.abandoned = TxClock::ZERO;
-            }
-            if is_beyond_retention {
-                arrived.anti_entropy = Some(anti_entropy);
-            } else if site == full_sync.site && arrived.is_anti_entropy_due(&full_sync.coverage.marks) {
-                arrived.anti_entropy = None;
-            }
-            progress.set(group, range.id, arrived);
-            ops.push(progress.op());
-        }
-        self.cell.commit(ops).await?;
+            Ok(ops)
+        };
+        self.run.commit_progress(group, &advance).await?;
         let RangeSync { their_rows: rows, deletions, .. } = full_sync;
         tracing::info!(
             group = group.name,

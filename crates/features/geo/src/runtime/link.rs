@@ -374,6 +374,7 @@ impl GeoLink<'_> {
     }
 
     async fn commit_interval(&self, group: &GeoGroup, mut ops: Vec<RowOp>) -> Result<TxClock, GeoError> {
+        drop(self.run.priority.lock().await);
         if planted::is(Bug::TornInterval) && 2 < ops.len() {
             self.cell.commit(ops.split_off(ops.len().div_ceil(2))).await?;
         } else if planted::is(Bug::EarlyWatermark) && 1 < ops.len() {

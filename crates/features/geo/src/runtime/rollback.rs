@@ -8,7 +8,8 @@
 //! Until it has heard from all other cells, a cell treats each downtime as a possible rollback,
 //! and reports it as a gap. `rules/coverage.rs` explains gaps.
 
-use super::progress::{Arrived, ProgressKey, ProgressRow, SiteProgress};
+use super::progress::{Arrived, GeoProgress, ProgressKey, ProgressRow, SiteProgress};
+use super::runner::GeoRun;
 use super::source::CHUNK_BYTES;
 use super::{Geo, GeoError};
 use crate::rules::coverage::{Gaps, SeenHistory};
@@ -222,39 +223,39 @@ impl Geo {
     }
 
     /// After a rollback, records what this cell may have lost, unless that is already recorded.
-    pub(super) async fn begin_recovery(&self, group: &GeoGroup) -> Result<(), GeoError> {
+    pub(super) async fn begin_recovery(&self, run: &GeoRun, group: &GeoGroup) -> Result<(), GeoError> {
         let Some(rollback) = group.rollback.as_ref().filter(|it| !it.has_begun) else { return Ok(()) };
         self.heartbeat(group, TxClock::ZERO, Vec::new()).await?;
         let distrust = |is_own, it: &mut Arrived| {
             it.gaps.add(TxClock::ZERO, if is_own { TxClock::MAX } else { it.watermark })
         };
-        if rollback.is_partial { self.edit_progress(group, &distrust).await } else { Ok(()) }
+        if rollback.is_partial { self.edit_progress(run, group, &distrust).await } else { Ok(()) }
     }
 
     /// Closes the gaps left by the rollback, once the other cells have no more writes to supply for
     /// those gaps.
-    pub(super) async fn end_recovery(&self, group: &GeoGroup) -> Result<(), GeoError> {
+    pub(super) async fn end_recovery(&self, run: &GeoRun, group: &GeoGroup) -> Result<(), GeoError> {
         let is_partial = group.rollback.as_ref().is_some_and(|it| it.is_partial);
         let close = |is_own, it: &mut Arrived| {
             if is_own || is_partial {
                 it.gaps = Gaps::default();
             }
         };
-        self.edit_progress(group, &close).await
+        self.edit_progress(run, group, &close).await
     }
 
     /// Calls `edit` for every range of every site, with a flag that indicates whether the site is
     /// local.
     async fn edit_progress(
         &self,
+        run: &GeoRun,
         group: &GeoGroup,
         edit: &(dyn Fn(bool, &mut Arrived) + Sync),
     ) -> Result<(), GeoError> {
-        let mut ops = Vec::new();
-        for (site, mut progress) in self.progress(group, None).await?.0 {
-            ops.extend(progress.edit(group, &|_, it| edit(site == self.home().site, it)));
-        }
-        self.commit_if_any(ops).await
+        let edit_site =
+            |(site, mut row): (_, SiteProgress)| row.edit(group, &|_, it| edit(site == run.home.site, it));
+        let edit_all = |progress: GeoProgress| Ok(progress.0.into_iter().filter_map(edit_site).collect());
+        run.commit_progress(group, &edit_all).await.map(drop)
     }
 }
 

@@ -118,6 +118,8 @@ pub(super) struct GeoRun {
     links: Mutex<BTreeMap<String, LinkFacts>>,
     /// Notified when the watermarks change.
     pub(super) changed: Notify,
+    /// Held by [`GeoRun::commit_progress`]. Links wait for it before they commit an interval.
+    pub(super) priority: tokio::sync::Mutex<()>,
 }
 
 /// The known state of the link from one cell.
@@ -160,7 +162,33 @@ impl GeoRun {
             began,
             links,
             changed: Notify::new(),
+            priority: tokio::sync::Mutex::default(),
         }
+    }
+
+    /// Commits the operations that `edit` derives from the progress of all sites, if there are any.
+    ///
+    /// Each link keeps rewriting the progress of its source, which could starve this transaction.
+    /// The links therefore pause, so that only their transactions in flight can cause a retry.
+    pub(super) fn commit_progress<'a>(
+        &'a self,
+        group: &'a GeoGroup,
+        edit: &'a (dyn Fn(GeoProgress) -> Result<Vec<RowOp>, GeoError> + Sync),
+    ) -> BoxFuture<'a, Result<Option<TxClock>, GeoError>> {
+        Box::pin(async move {
+            let _priority = self.priority.lock().await;
+            for _ in 0..group.document.cells.len() {
+                let ops = edit(self.cell.progress(group, None).await?)?;
+                if ops.is_empty() {
+                    return Ok(None);
+                }
+                match self.cell.commit(ops).await {
+                    Err(GeoError::Changed) => tracing::debug!("the progress changed concurrently"),
+                    result => return result.map(Some),
+                }
+            }
+            Err(GeoError::Changed)
+        })
     }
 
     /// Reads or updates the state of a link.
@@ -283,7 +311,7 @@ impl GeoRun {
         if group.awaited_for_recovery().next().is_none()
             && locked(&self.links).values().all(|it| it.state.as_ref().is_some_and(is_past))
         {
-            self.cell.end_recovery(group).await?;
+            self.cell.end_recovery(self, group).await?;
             let time = self.cell.present_cut().await?;
             self.cell.change_group(&self.name, GeoChange::Recovered(time), step_deadline()).await?;
             tracing::warn!(group = self.name, "this cell has fetched the writes that it lost in a rollback");
@@ -302,7 +330,7 @@ impl GeoRun {
         let ops = markers.map(|it| RowOp::new(MARKERS, it.key(), WriteOp::Update(Marker::value()))).collect();
         let time = cell.commit(ops).await?;
         cell.inherit_progress(group).await?;
-        cell.begin_recovery(group).await?;
+        cell.begin_recovery(self, group).await?;
         // Read the full syncs first, because completing a sync advances the watermarks.
         let (full_syncs, progress) = (cell.full_syncs(group, None).await?, cell.progress(group, None).await?);
         let progress = group.ranges.iter().zip(full_syncs).map(|(it, full_sync)| {

@@ -437,13 +437,18 @@ impl<'de: 'a, 'a> Visitor<'de> for ElementsVisitor<'a> {
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut list: A) -> Result<Self::Value, A::Error> {
-        let mut elements = Vec::new();
+        let (mut elements, mut count) = (Vec::<Element<'a>>::new(), 0);
         while let Some(element) = list.next_element::<Element<'a>>()? {
-            if elements.len() == BATCH_OPS_MAX {
+            if count == BATCH_OPS_MAX {
                 while list.next_element::<IgnoredAny>()?.is_some() {}
                 return Ok(Elements::TooMany);
             }
-            elements.push(element);
+            count += 1;
+            // Validation stops at an element without a table. Storing the later elements would let
+            // a body such as `[0,0,…]` allocate hundreds of times its size.
+            if elements.last().is_none_or(|last| last.table.is_some()) {
+                elements.push(element);
+            }
         }
         Ok(Elements::Listed(elements))
     }

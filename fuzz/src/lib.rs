@@ -128,7 +128,12 @@ pub fn atlas(data: &[u8]) {
 pub fn numbers(data: &[u8]) {
     let Ok(text) = from_utf8(data) else { return };
     let number = parse_u64(text);
-    assert_eq!(text.parse(), number.clone().map(TxClock));
+    // A timestamp may also be a date.
+    if number.is_ok() || data.get(4) != Some(&b'-') {
+        assert_eq!(text.parse(), number.clone().map(TxClock));
+    } else if let Ok(time) = text.parse::<TxClock>() {
+        assert_eq!(time.to_string().parse(), Ok(time));
+    }
     assert_eq!(text.parse(), number.clone().map(HostId));
     if let Ok(number) = number {
         assert_eq!(TxClock(number).to_string().parse(), Ok(TxClock(number)));

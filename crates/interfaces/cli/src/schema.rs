@@ -108,6 +108,7 @@ async fn apply(args: &AdminArgs, options: &ApplyArgs) -> Result<(), CliError> {
     for (name, _) in wanted.tables().filter(|(_, table)| wanted.indexes(table.id).next().is_some()) {
         if options.wait {
             wait_for_indexes(args, name).await?;
+            continue;
         }
         let table = describe(&mut admin, args, name, "cannot show the state of the indexes").await?;
         for (index, state) in table.indexes.iter().filter(|(_, state)| *state != "ready") {
@@ -154,9 +155,9 @@ impl Plan {
                 differing.map(|key| (key.clone(), new.get(key).cloned())).collect();
             // Ignore other spellings of the same value, such as `60m` and `1h`.
             changes.retain(|key, value| {
-                let changed = current.with_settings(name, &[(key.clone(), value.clone())].into());
+                let changed = || current.with_settings(name, &[(key.clone(), value.clone())].into());
                 let is_same = |it: Schema| it.table(name) == existing && it.configs() == current.configs();
-                existing.is_none() || !changed.is_ok_and(is_same)
+                existing.is_none() || !changed().is_ok_and(is_same)
             });
             match existing {
                 Some(_) if changes.is_empty() => continue,

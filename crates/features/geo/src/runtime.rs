@@ -325,11 +325,6 @@ impl Geo {
         self.try_commit(ops).await?.map_err(|_| GeoError::Changed)
     }
 
-    /// Like [`Geo::commit`], but does nothing if there are no operations.
-    async fn commit_if_any(&self, ops: Vec<RowOp>) -> Result<(), GeoError> {
-        if ops.is_empty() { Ok(()) } else { self.commit(ops).await.map(drop) }
-    }
-
     /// Like [`Geo::commit`], but also returns the reason if the transaction was rejected.
     async fn try_commit(&self, ops: Vec<RowOp>) -> Result<Result<TxClock, Refusal>, GeoError> {
         match self.write_ops(ops, step_deadline()).await {

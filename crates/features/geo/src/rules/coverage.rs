@@ -65,6 +65,13 @@ impl Gaps {
         }
     }
 
+    /// Whether [`Gaps::fill`] would remove anything.
+    fn can_be_filled(&self, watermark: TxClock, theirs: &Gaps) -> bool {
+        let mut filled = self.clone();
+        filled.fill(watermark, theirs);
+        filled != *self
+    }
+
     /// Removes the gaps that end at or before this timestamp.
     pub(crate) fn close(&mut self, time: TxClock) {
         self.0.retain(|span| time < span.1);
@@ -114,12 +121,22 @@ impl Coverage {
     /// site's history.
     pub(crate) fn has_skipped(&self, theirs: &Coverage, seen: &BTreeMap<SiteId, SeenHistory>) -> bool {
         seen.iter().any(|(site, seen)| {
-            let gaps =
-                Gaps::from_iter(seen.times().into_iter().filter_map(|it| self.gaps_of(*site).around(it)));
-            let mut filled = gaps.clone();
-            filled.fill(theirs.marks.of(*site), theirs.gaps_of(*site));
-            filled != gaps
+            Gaps::from_iter(seen.times().into_iter().filter_map(|it| self.gaps_of(*site).around(it)))
+                .can_be_filled(theirs.marks.of(*site), theirs.gaps_of(*site))
         })
+    }
+
+    /// Like [`Coverage::has_skipped`], but needs no evidence of a rollback for the sites of current
+    /// `members`: any gap that the other cell does not share counts. A former member never closes
+    /// its gaps, so they count only if a loss is known.
+    pub(crate) fn may_have_skipped(
+        &self,
+        theirs: &Coverage,
+        seen: &BTreeMap<SiteId, SeenHistory>,
+        members: &[SiteId],
+    ) -> bool {
+        members.iter().any(|site| self.gaps_of(*site).can_be_filled(TxClock::MAX, theirs.gaps_of(*site)))
+            || self.has_skipped(theirs, seen)
     }
 }
 
@@ -185,6 +202,23 @@ mod tests {
             }
             prop_assert!(filled.0.is_sorted_by(|a, b| a.1 < b.0));
         }
+    }
+
+    #[test]
+    fn a_members_gap_may_hide_writes_even_if_only_a_later_rollback_is_known() {
+        let site = SiteId(1);
+        let coverage = |spans| Coverage {
+            marks: Watermarks::default().with(site, TxClock(50)),
+            gaps: [(site, gaps(spans))].into(),
+        };
+        let lost = |time| [(site, SeenHistory { lost: TxClock(time), ..SeenHistory::default() })].into();
+        let (both, later) = (coverage(&[(10, 20), (30, 40)]), coverage(&[(30, 40)]));
+        assert!(!both.has_skipped(&later, &lost(35)));
+        assert!(both.may_have_skipped(&later, &lost(35), &[site]));
+        assert!(!both.may_have_skipped(&both, &lost(35), &[site]));
+        // The site has left the group.
+        assert!(!both.may_have_skipped(&later, &lost(35), &[]));
+        assert!(both.may_have_skipped(&later, &lost(15), &[]));
     }
 
     #[test]

@@ -105,12 +105,17 @@ impl GeoLink<'_> {
         // the other writes that row.
         let mut full_sync = match progress_row.value.take().filter(is_current) {
             Some(full_sync) if full_sync.site == state.site => full_sync,
-            other
-                // A link that removes divergent writes does not wait for the existing sync, because
-                // a sync from a former writer would never resume.
-                if other.as_ref().is_some_and(|it| !is_cleaner && !self.run.is_silent(it.site))
-                    || !(is_needed || is_anti_entropy_due) =>
-            {
+            _ if !(is_needed || is_anti_entropy_due) => {
+                // No other link would replace a sync that this link can no longer resume.
+                if let Some(obsolete) = earlier.filter(|it| it.source == self.source) {
+                    self.abandon(group, range, &obsolete, progress_row.without_value().op()).await?;
+                }
+                self.run.end_full_sync(self.source, position);
+                return Ok(None);
+            }
+            // A link that removes divergent writes does not wait for the existing sync, because a
+            // sync from a former writer would never resume.
+            Some(other) if !is_cleaner && !self.run.is_silent(other.site) => {
                 self.run.end_full_sync(self.source, position);
                 return Ok(None);
             }
@@ -119,7 +124,11 @@ impl GeoLink<'_> {
                 site: state.site,
                 at: state.cut,
                 // If a cell has divergent writes, a missing row does not imply a deletion.
-                coverage: if recovers && state.is_cleaning { Coverage::default() } else { state.coverage(position) },
+                coverage: if recovers && state.is_cleaning {
+                    Coverage::default()
+                } else {
+                    state.coverage(position)
+                },
                 cleans,
                 is_anti_entropy: !is_needed || recovers,
                 recovers,
@@ -277,6 +286,12 @@ impl GeoLink<'_> {
         full_sync: &RangeSync,
         op: RowOp,
     ) -> Result<Option<TxClock>, GeoError> {
+        tracing::debug!(
+            group = group.name,
+            from = full_sync.source,
+            "abandoning a full sync of {}",
+            range.share
+        );
         let abandon = |progress: GeoProgress| {
             let mut ops = progress.abandon(group, range.id, self.run.home.site, full_sync);
             ops.push(op.clone());

@@ -159,6 +159,13 @@ impl GeoProgress {
         Coverage { marks: self.marks(range), gaps: self.gaps(range) }
     }
 
+    /// This cell's view of each site's history.
+    pub(super) fn seen(&self) -> BTreeMap<SiteId, SeenHistory> {
+        let mut seen = BTreeMap::new();
+        seen.extend(self.0.iter().map(|(site, it)| (*site, it.seen())));
+        seen
+    }
+
     /// Whether an abandoned full sync may have left rows in a range that the watermarks do not
     /// cover.
     pub(super) fn has_uncovered_rows(&self, range: u64) -> bool {
@@ -258,7 +265,8 @@ impl Geo {
         Ok(try_join_all(full_syncs).await?.into_iter().map(|full_sync| full_sync.value).collect())
     }
 
-    /// Copies progress from each parent range to the ranges that were split from it.
+    /// Copies progress from each parent range to the ranges that were split from it. The links
+    /// cannot starve this transaction, because they wait until the group has settled.
     pub(super) async fn inherit_progress(&self, group: &GeoGroup) -> Result<(), GeoError> {
         let mut ops = Vec::new();
         for mut site in self.progress(group, None).await?.0.into_values() {
@@ -268,7 +276,7 @@ impl Geo {
             pieces.iter().for_each(|(range, arrived)| site.set(group, *range, (*arrived).clone()));
             ops.extend((!pieces.is_empty()).then(|| site.op()));
         }
-        self.commit_if_any(ops).await
+        if ops.is_empty() { Ok(()) } else { self.commit(ops).await.map(drop) }
     }
 
     /// Deletes the progress rows for a group that this cell has left.

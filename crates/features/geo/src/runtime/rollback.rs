@@ -8,7 +8,7 @@
 //! Until it has heard from all other cells, a cell treats each downtime as a possible rollback,
 //! and reports it as a gap. `rules/coverage.rs` explains gaps.
 
-use super::progress::{Arrived, GeoProgress, ProgressKey, ProgressRow, SiteProgress};
+use super::progress::{Arrived, ProgressKey, ProgressRow, SiteProgress};
 use super::runner::GeoRun;
 use super::source::CHUNK_BYTES;
 use super::{Geo, GeoError};
@@ -229,7 +229,7 @@ impl Geo {
         let distrust = |is_own, it: &mut Arrived| {
             it.gaps.add(TxClock::ZERO, if is_own { TxClock::MAX } else { it.watermark })
         };
-        if rollback.is_partial { self.edit_progress(run, group, &distrust).await } else { Ok(()) }
+        if rollback.is_partial { run.edit_progress(group, &distrust).await } else { Ok(()) }
     }
 
     /// Closes the gaps left by the rollback, once the other cells have no more writes to supply for
@@ -241,21 +241,7 @@ impl Geo {
                 it.gaps = Gaps::default();
             }
         };
-        self.edit_progress(run, group, &close).await
-    }
-
-    /// Calls `edit` for every range of every site, with a flag that indicates whether the site is
-    /// local.
-    async fn edit_progress(
-        &self,
-        run: &GeoRun,
-        group: &GeoGroup,
-        edit: &(dyn Fn(bool, &mut Arrived) + Sync),
-    ) -> Result<(), GeoError> {
-        let edit_site =
-            |(site, mut row): (_, SiteProgress)| row.edit(group, &|_, it| edit(site == run.home.site, it));
-        let edit_all = |progress: GeoProgress| Ok(progress.0.into_iter().filter_map(edit_site).collect());
-        run.commit_progress(group, &edit_all).await.map(drop)
+        run.edit_progress(group, &close).await
     }
 }
 

@@ -2,7 +2,7 @@
 //! also completes changes to the group, retains history for the other cells, and reports status.
 
 use super::link::GeoLink;
-use super::progress::{GeoProgress, ProgressKey, ProgressRow};
+use super::progress::{Arrived, GeoProgress, ProgressKey, ProgressRow, SiteProgress};
 use super::receipts::ReceiptBooks;
 use super::rollback::ProcessHistory;
 use super::scheduled_check::ScheduledCheck;
@@ -189,6 +189,19 @@ impl GeoRun {
             }
             Err(GeoError::Changed)
         })
+    }
+
+    /// Calls `edit` for every range of every site, with a flag that indicates whether the site is
+    /// local, and commits the changes.
+    pub(super) async fn edit_progress(
+        &self,
+        group: &GeoGroup,
+        edit: &(dyn Fn(bool, &mut Arrived) + Sync),
+    ) -> Result<(), GeoError> {
+        let edit_site =
+            |(site, mut row): (_, SiteProgress)| row.edit(group, &|_, it| edit(site == self.home.site, it));
+        let edit_all = |progress: GeoProgress| Ok(progress.0.into_iter().filter_map(edit_site).collect());
+        self.commit_progress(group, &edit_all).await.map(drop)
     }
 
     /// Reads or updates the state of a link.
@@ -466,23 +479,15 @@ impl GeoRun {
         locked(&self.links).values().map(reached).min().flatten().unwrap_or_default()
     }
 
-    /// Whether another cell may lack a write that this cell holds, although its watermarks have
-    /// passed that write. This lasts until that cell closes the gap or completes a full sync.
+    /// Whether another cell [may have skipped](crate::rules::coverage::Coverage::may_have_skipped)
+    /// a write that this cell holds.
     fn may_have_skipped_writes(&self, group: &GeoGroup, progress: &GeoProgress) -> bool {
-        let (links, mut seen) = (locked(&self.links), BTreeMap::new());
-        seen.extend(progress.0.iter().map(|(site, it)| (*site, it.seen())));
+        let (links, seen) = (locked(&self.links), progress.seen());
         let states = || links.values().filter_map(|it| it.state.as_ref());
+        let members = Vec::from_iter(states().map(|it| it.site).chain([self.home.site]));
         states().any(|state| {
             group.ranges.iter().take(state.marks.len()).enumerate().any(|(position, range)| {
-                let (own, theirs) = (progress.coverage(range.id), state.coverage(position));
-                let has_other_gaps = |site| {
-                    let mut shared = theirs.gaps_of(site).clone();
-                    shared.fill(TxClock::MAX, own.gaps_of(site));
-                    shared != *theirs.gaps_of(site)
-                };
-                // A former member never closes its gaps, so they count only if a loss is known.
-                let mut members = states().map(|it| it.site).chain([self.home.site]);
-                members.any(has_other_gaps) || theirs.has_skipped(&own, &seen)
+                state.coverage(position).may_have_skipped(&progress.coverage(range.id), &seen, &members)
             })
         })
     }

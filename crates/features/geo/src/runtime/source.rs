@@ -22,7 +22,6 @@ use skein_model::{KeyRange, Pick, Slice, TableId, TxClock, row_hash};
 use skein_storage::blocking;
 use skein_storage::rows::{IndexEntry, ScanRow};
 use skein_values::LargeRow;
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
@@ -80,8 +79,7 @@ impl Geo {
             let (mut progress, site) = (self.progress(&group, Some(cut)).await?, self.home().site);
             let own = progress.0.get_mut(&site).ok_or(GeoError::Changed)?;
             let heartbeat = self.add_downtime(&group, cut, own).await?.time.unwrap_or_default();
-            let mut seen = BTreeMap::new();
-            seen.extend(progress.0.iter().map(|(site, it)| (*site, it.seen())));
+            let mut seen = progress.seen();
             seen.insert(site, SeenHistory { reported: heartbeat, ..SeenHistory::default() });
             let is_rolled_back = group.rollback.is_some();
             let state = SourceState {

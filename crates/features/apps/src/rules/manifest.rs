@@ -135,7 +135,7 @@ fn add_source(handler: &mut Handler, source: &str) -> Result<(), String> {
             check_name(app).and(check_name(name))?;
             handler.events.insert(event.to_owned());
         }
-        ["every" | "daily", _] | [_, _, _, _, _] => {
+        ["every" | "daily", _, ..] | [_, _, _, _, _, ..] => {
             Schedule::parse(source)?;
             if handler.schedule.replace(source.to_owned()).is_some() {
                 return Err("a handler can have at most one schedule".to_owned());

@@ -71,6 +71,86 @@ pub struct DeadEvent {
     pub time: u64,
     /// The error from the last attempt.
     pub error: String,
+    /// The ID of the run that the event belonged to.
+    pub run: Option<String>,
+    /// The steps that a workflow has finished.
+    pub steps: Vec<StepInfo>,
+}
+
+/// A finished step of a workflow.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StepInfo {
+    /// A description such as `step "pay"` or `a sleep`.
+    pub name: String,
+    /// When the step finished, or the sleep began.
+    pub time: u64,
+    /// The beginning of the result's JSON text, if there is a result.
+    pub result: Option<String>,
+    /// The beginning of the error, if the step failed.
+    pub error: Option<String>,
+}
+
+/// An event that is queued, running, sleeping or waiting for a retry.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct WaitingEvent {
+    /// Identifies the event until it has finished.
+    pub id: String,
+    /// The handler's name.
+    pub handler: String,
+    /// The event key, with non-text bytes escaped.
+    pub key: Option<String>,
+    /// The ID of the event's run.
+    pub run: Option<String>,
+    /// The user or app that sent the event.
+    pub caller: Option<String>,
+    /// The earliest time of the next attempt.
+    pub due: u64,
+    /// The number of failed attempts since the event last made progress.
+    pub attempts: u8,
+    /// The error from the last of those attempts.
+    pub error: Option<String>,
+    /// The steps that a workflow has finished.
+    pub steps: Vec<StepInfo>,
+    /// The ID of the run that the workflow has called and is waiting for.
+    pub waits_for: Option<String>,
+}
+
+/// A call or event together with the events that it has emitted.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RunInfo {
+    /// The run's ID.
+    pub id: String,
+    /// The name of the first handler or event.
+    pub handler: String,
+    /// When the run was created.
+    pub time: u64,
+    /// `running`, `succeeded`, `rejected`, `failed` or `cancelled`.
+    pub state: String,
+    /// The number of events so far, including those that have finished.
+    pub events: u64,
+    /// Why the run did not succeed. For a run in progress, the latest failed attempt.
+    pub error: Option<String>,
+    /// The first 100 workflows that have finished. Empty unless the run was requested by ID.
+    pub workflows: Vec<WorkflowInfo>,
+}
+
+/// A workflow that has finished.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct WorkflowInfo {
+    /// The handler, as `app@name`.
+    pub handler: String,
+    /// The workflow's steps.
+    pub steps: Vec<StepInfo>,
+}
+
+/// One page of events or runs. A page may be empty even if more pages follow.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Page<T> {
+    /// The events or runs.
+    pub items: Vec<T>,
+    /// The escaped `from` parameter for the next request, or `None` on the last page.
+    pub next: Option<String>,
 }
 
 /// Administrative information about an app.
@@ -91,6 +171,8 @@ pub struct AppInfo<Manifest = serde_json::Value> {
     pub versions: Vec<VersionInfo>,
     /// Whether the app is paused: calls are rejected, and events stay queued.
     pub paused: bool,
+    /// The names of the app's secrets, and whether each has a value. A restore omits the values.
+    pub secrets: BTreeMap<String, bool>,
     /// Warnings for the app's author, returned after a deployment or a rollback.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<String>,

@@ -1,8 +1,10 @@
 //! App metadata in the catalog. See `docs/internals/apps.md` for the execution model.
 
 mod event;
+mod secrets;
 
 pub use event::{ChangedValue, EventKey, RowChange};
+pub use secrets::{Secret, Secrets};
 
 use crate::system_tables::{APP_CODE, APP_EVENTS, APP_RUN_EXPIRY, APP_RUNS, DEAD_LETTERS, MARKERS};
 use crate::{Marker, RowOp, Schema, Slice, TableId, TxClock, WriteOp};
@@ -124,6 +126,8 @@ pub struct App {
     pub schedules: BTreeMap<String, u32>,
     /// Whether the app is paused. Calls to a paused app are rejected, and its events stay queued.
     pub is_paused: bool,
+    /// The app's secrets, which all of its versions share.
+    pub secrets: Secrets,
 }
 
 impl App {
@@ -174,6 +178,10 @@ pub enum AppChange {
     Restored(AppState),
     /// Pauses (`true`) or resumes (`false`) an app.
     Pause(String, bool),
+    /// Sets or removes a secret, given the names of the app and of the secret.
+    Secret(String, String, Option<Secret>),
+    /// Makes the dispatchers reread their queues, after an operator has changed this app's events.
+    EventsChanged(String),
 }
 
 impl AppState {
@@ -216,10 +224,23 @@ impl AppState {
                 Arc::make_mut(app).is_paused = *is_paused;
                 return Ok(());
             }
+            AppChange::Secret(name, secret, value) => {
+                let app = self.apps.get_mut(name).ok_or_else(|| format!("there is no app {name}"))?;
+                Arc::make_mut(app).secrets.set(secret, value.clone())?;
+            }
+            AppChange::EventsChanged(_) => {}
         }
         self.version += 1;
         self.bind_triggers(schema, self.version);
         Ok(())
+    }
+
+    /// The copy that is stored under [`STATE_KEY`]. It has the names of secrets, but not their
+    /// values.
+    pub fn for_backups(&self) -> AppState {
+        let mut copy = self.clone();
+        copy.apps.values_mut().for_each(|app| Arc::make_mut(app).secrets.clear_values());
+        copy
     }
 
     /// Rebinds the triggers, by table name, to the tables of a new schema.
@@ -270,6 +291,7 @@ impl AppState {
             queues,
             schedules,
             is_paused: before.is_some_and(|it| it.is_paused),
+            secrets: before.map(|it| it.secrets.clone()).unwrap_or_default(),
         };
         self.apps.insert(name.to_owned(), Arc::new(app));
         Ok(())

@@ -10,9 +10,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// The oldest wire version that this release supports.
-pub const VERSION_MIN: u16 = 12;
+pub const VERSION_MIN: u16 = 13;
 /// The newest wire version that this release supports.
-pub const VERSION_MAX: u16 = 12;
+pub const VERSION_MAX: u16 = 13;
 
 /// Transport options. [`Options::new`] fills in the defaults.
 #[derive(Clone)]

@@ -2,6 +2,7 @@
 
 mod admin;
 mod calls;
+mod inspection;
 mod permissions;
 mod problems;
 mod work;
@@ -44,7 +45,12 @@ const CALL: Parameter =
     Parameter::header("Call", "The attempt whose result is reported in the request body.");
 const LOG_AFTER: Parameter = Parameter::query("after", "Return only lines logged after this timestamp.");
 const TO_VERSION: Parameter = Parameter::query("to", "The app version. Defaults to the previous version.");
-const DEAD_ID: Parameter = Parameter::query("id", "Restrict the operation to the event with this ID.");
+const EVENT_ID: Parameter = Parameter::query("id", "Restrict the operation to the event with this ID.");
+const OF_HANDLER: Parameter = Parameter::query("handler", "Restrict the operation to this handler's events.");
+const EVENT_FILTER: &[Parameter] = &[APP, OF_HANDLER, EVENT_ID, RUN, FROM_PAGE];
+const RUNS_SINCE: Parameter =
+    Parameter::query("since", "Return only runs that were due after this timestamp.");
+const SECRET: Parameter = Parameter::query("name", "The secret's name.").required();
 const TRIGGER: Parameter = Parameter::query("handler", "The handler's name.").required();
 const TRIGGER_TABLE: Parameter =
     Parameter::query("table", "The table, if the handler subscribes to several tables.");
@@ -166,19 +172,64 @@ fn routes() -> Vec<Route> {
             Box::pin(admin::answer(Operation::Dead, r))
         })
         .summary("Retry dead letters.")
-        .parameters(&[APP, DEAD_ID])
+        .parameters(&[APP, EVENT_ID])
         .label("apps"),
         Route::new(ADMIN, &[Delete], &["/admin/apps/{app}/dead"], ACCESS, |r| {
             Box::pin(admin::answer(Operation::Dead, r))
         })
         .summary("Discard dead letters.")
-        .parameters(&[APP, DEAD_ID])
+        .parameters(&[APP, EVENT_ID])
         .label("apps"),
         Route::new(ADMIN, &[Post], &["/admin/apps/{app}/replay"], ACCESS, |r| {
             Box::pin(admin::answer(Operation::Replay, r))
         })
         .summary("Replay the next page of existing rows through a trigger.")
         .parameters(&[APP, TRIGGER, TRIGGER_TABLE, SINCE, FROM_PAGE])
+        .label("apps")
+        .refreshes_catalog(),
+        Route::new(ADMIN, READ, &["/admin/apps/{app}/events"], ACCESS, |r| Box::pin(inspection::events(r)))
+            .summary("List the next page of waiting events.")
+            .parameters(EVENT_FILTER)
+            .label("apps")
+            .refreshes_catalog(),
+        Route::new(ADMIN, &[Post], &["/admin/apps/{app}/events"], ACCESS, |r| {
+            Box::pin(inspection::events(r))
+        })
+        .summary("Retry the next page of failing events now.")
+        .parameters(EVENT_FILTER)
+        .label("apps")
+        .refreshes_catalog(),
+        Route::new(ADMIN, &[Delete], &["/admin/apps/{app}/events"], ACCESS, |r| {
+            Box::pin(inspection::events(r))
+        })
+        .summary("Cancel a waiting event, or the next page of the events in a run.")
+        .parameters(EVENT_FILTER)
+        .label("apps")
+        .refreshes_catalog(),
+        Route::new(ADMIN, READ, &["/admin/apps/{app}/runs"], ACCESS, |r| Box::pin(inspection::runs(r)))
+            .summary("List the next page of runs, or get one run with its steps.")
+            .parameters(&[APP, RUN, RUNS_SINCE, FROM_PAGE])
+            .label("apps")
+            .refreshes_catalog(),
+        Route::new(ADMIN, &[Delete], &["/admin/apps/{app}/runs"], ACCESS, |r| Box::pin(inspection::runs(r)))
+            .summary("Cancel a run.")
+            .parameters(&[APP, RUN])
+            .responses(&[(204, "The run is cancelled.")])
+            .label("apps")
+            .refreshes_catalog(),
+        Route::new(ADMIN, &[Put], &["/admin/apps/{app}/secrets"], ACCESS, |r| {
+            Box::pin(admin::answer(Operation::Secret, r))
+        })
+        .summary("Set a secret to the text in the body.")
+        .parameters(&[APP, SECRET])
+        .body(ANY, "Value")
+        .label("apps")
+        .refreshes_catalog(),
+        Route::new(ADMIN, &[Delete], &["/admin/apps/{app}/secrets"], ACCESS, |r| {
+            Box::pin(admin::answer(Operation::Secret, r))
+        })
+        .summary("Remove a secret.")
+        .parameters(&[APP, SECRET])
         .label("apps")
         .refreshes_catalog(),
     ]

@@ -2,7 +2,7 @@
 
 mod fetch;
 
-use crate::{Fetch, Fetched, Platform, REPORT_BYTES_MAX, ToWorker, Worker, WorkerError};
+use crate::{Fetch, FetchError, Fetched, Platform, REPORT_BYTES_MAX, ToWorker, Worker, WorkerError};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use skein_model::apps::AppLimits;
@@ -99,7 +99,7 @@ impl Platform for Machine {
             && self.reserved.load(Ordering::Relaxed) + limits.memory_bytes <= self.budget
     }
 
-    fn fetch(&self, request: Fetch) -> BoxFuture<'_, Result<Fetched, String>> {
+    fn fetch(&self, request: Fetch) -> BoxFuture<'_, Result<Fetched, FetchError>> {
         Box::pin(self.client.fetch(request))
     }
 }

@@ -4,6 +4,8 @@ pub(crate) mod error;
 pub(crate) mod manifest;
 pub(crate) mod protocol;
 pub(crate) mod queue;
+pub(crate) mod redaction;
+pub(crate) mod retry;
 pub(crate) mod rows;
 pub(crate) mod schedule;
 pub(crate) mod stranded;

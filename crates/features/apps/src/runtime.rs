@@ -9,6 +9,8 @@ mod dispatcher;
 mod draft;
 mod events;
 mod expiry;
+mod failures;
+mod inspection;
 mod old_code;
 mod peers;
 mod pools;
@@ -19,6 +21,7 @@ mod workflow;
 pub use admin::{AdminError, Upload};
 pub use calls::{CallMode, CallRequest, Called};
 pub use dead::Replayed;
+pub(crate) use inspection::{EventAction, EventFilter, EventId};
 
 use crate::rules::error::AppError;
 use crate::rules::protocol::Call;

@@ -7,7 +7,7 @@ pub(crate) use external::PendingAttempts;
 pub use external::{CallId, Reported};
 pub(crate) use pool::{Lease, Pool, UsualReads, Waiter, WorkerKind};
 
-use crate::rules::protocol::{Fetch, Fetched, ToWorker};
+use crate::rules::protocol::{Fetch, FetchError, Fetched, ToWorker};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use serde::{Deserialize, Serialize};
@@ -46,7 +46,7 @@ pub trait Platform: Send + Sync + 'static {
     fn has_room(&self, workers: usize, limits: AppLimits) -> bool;
 
     /// Sends a workflow's HTTP request if the target host is allowed.
-    fn fetch(&self, request: Fetch) -> BoxFuture<'_, Result<Fetched, String>>;
+    fn fetch(&self, request: Fetch) -> BoxFuture<'_, Result<Fetched, FetchError>>;
 }
 
 type Launched = (Box<dyn Worker>, Bytes);

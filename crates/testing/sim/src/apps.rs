@@ -20,7 +20,7 @@ use super::whole::{Whole, WholePeer};
 use super::world::{Failure, Outcome, run};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use skein_apps::{AppError, Apps, CallRequest, Called, Fetch, Fetched, Platform, Worker};
+use skein_apps::{AppError, Apps, CallRequest, Called, Fetch, FetchError, Fetched, Platform, Worker};
 use skein_cell::Cell;
 use skein_model::apps::AppLimits;
 use skein_model::{ContentType, TableId, Value};
@@ -190,8 +190,8 @@ impl Platform for NoProcesses {
         false
     }
 
-    fn fetch(&self, _: Fetch) -> BoxFuture<'_, Result<Fetched, String>> {
-        Box::pin(ready(Err("the simulator has no other servers".to_owned())))
+    fn fetch(&self, _: Fetch) -> BoxFuture<'_, Result<Fetched, FetchError>> {
+        Box::pin(ready(Err(FetchError::Failed("the simulator has no other servers".to_owned()))))
     }
 }
 

@@ -26,6 +26,9 @@ pub(crate) fn describe(change: &AppChange) -> Option<String> {
         AppChange::Remove(name) => Some(format!("app {name}: removed")),
         AppChange::Pause(name, true) => Some(format!("app {name}: paused")),
         AppChange::Pause(name, false) => Some(format!("app {name}: resumed")),
+        AppChange::Secret(name, secret, Some(_)) => Some(format!("app {name}: secret {secret} set")),
+        AppChange::Secret(name, secret, None) => Some(format!("app {name}: secret {secret} removed")),
+        AppChange::EventsChanged(name) => Some(format!("app {name}: events retried or cancelled")),
         AppChange::Settled(_) | AppChange::Restored(_) => None,
     }
 }

@@ -44,7 +44,7 @@ pub(crate) use view::{CATALOG_SETTING, DuplicateHost, PeerFacts, View};
 
 // The transport version and the gossip format version that it implies. Gossip messages carry no
 // version, so they rely on the connection handshake.
-const GOSSIP_OF_TRANSPORT: (u16, u8) = (12, 2);
+const GOSSIP_OF_TRANSPORT: (u16, u8) = (13, 2);
 const _: () = assert!(
     VERSION_MIN == GOSSIP_OF_TRANSPORT.0
         && VERSION_MAX == GOSSIP_OF_TRANSPORT.0

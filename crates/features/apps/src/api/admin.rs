@@ -5,11 +5,11 @@ use super::permissions;
 use crate::{AppDocument, AppError, Apps, Upload, describe};
 use skein_api::apps::{AppInfo, Cleared, ReplayPage, VersionInfo};
 use skein_model::access::Action;
-use skein_model::apps::App;
+use skein_model::apps::{App, AppChange, Secret};
 use skein_model::limits::VALUE_BYTES_MAX;
 use skein_server::View;
 use skein_server::http::headers::{RequestHeaders, clip};
-use skein_server::http::params::{Place, encode, key_bytes, parameters, text, time};
+use skein_server::http::params::{encode, parameters, text, time};
 use skein_server::http::problem::{HttpResult, Kind, Problem, json_response};
 use skein_server::http::reply::{put_version_tag, whole};
 use skein_server::http::request_body::{BodyLimit, RequestBody, read_body};
@@ -25,6 +25,7 @@ fn app_info(app: &App) -> AppInfo<AppDocument> {
         manifest: AppDocument::of(&app.version.manifest),
         versions: app.versions().map(|it| VersionInfo { version: it.number, time: it.time.0 }).collect(),
         paused: app.is_paused,
+        secrets: app.secrets.iter().map(|(name, value)| (name.to_owned(), value.is_some())).collect(),
         warnings: Vec::new(),
     }
 }
@@ -55,6 +56,7 @@ pub(super) enum Operation {
     Dead,
     Replay,
     Pause(bool),
+    Secret,
 }
 
 pub(super) async fn answer(route: Operation, request: Request<'_>) -> HttpResult {
@@ -108,19 +110,41 @@ pub(super) async fn answer(route: Operation, request: Request<'_>) -> HttpResult
                 table.map(|it| text("table", it)).transpose()?,
             );
             let since = since.map(|it| time("since", it)).transpose()?.unwrap_or_default();
-            let from = from
-                .map(|it| key_bytes("the `from` parameter", it, Place::Query))
-                .transpose()?
-                .unwrap_or_default();
+            let from = super::inspection::page_start(from)?;
             let page = apps.replay(&app, (&handler, table.as_deref()), since, from).await?;
             json_response(&ReplayPage {
                 rows: page.rows,
                 next: page.next.map(|key| encode(&key).to_string()),
             })
         }
-        (Operation::Pause(is_paused), _) => shown(&*apps.pause(&view.cell()?, name, is_paused).await?),
+        (Operation::Pause(is_paused), _) => {
+            shown(&*apps.change(&view.cell()?, name, AppChange::Pause(name.to_owned(), is_paused)).await?)
+        }
+        (Operation::Secret, _) => {
+            let [secret] = parameters(query, ["name"]);
+            let secret = text("name", secret.unwrap_or_default())?.into_owned();
+            let value = if verb == Verb::Put { Some(secret_value(view, headers, body).await?) } else { None };
+            shown(
+                &*apps.change(&view.cell()?, name, AppChange::Secret(name.to_owned(), secret, value)).await?,
+            )
+        }
         _ => shown(&app),
     }
+}
+
+async fn secret_value(
+    view: &View<'_>,
+    headers: &RequestHeaders<'_>,
+    body: &mut RequestBody,
+) -> HttpResult<Secret> {
+    let (min, max) = (Secret::BYTES_MIN, Secret::BYTES_MAX);
+    let limit = BodyLimit { what: "A secret", bytes_max: max };
+    let bytes = read_body(view.config(), body, limit, headers.expects_continue).await?;
+    // The permission may have been revoked while the body was being received.
+    view.check(&Action::Access)?;
+    Secret::new(&bytes).ok_or_else(|| {
+        Problem::bad_request(format!("A secret must be {min} to {max} bytes of UTF-8 text. Nothing changed."))
+    })
 }
 
 async fn put(

@@ -2,7 +2,7 @@
 //! runs.
 
 use super::permissions;
-use crate::{CallMode, CallRequest, Called, Due, RunId, parse_delay};
+use crate::{Apps, CallMode, CallRequest, Called, Due, RunId, parse_delay};
 use base64::Engine as _;
 use bytes::Bytes;
 use http::header::{CACHE_CONTROL, LOCATION};
@@ -86,13 +86,17 @@ pub(super) async fn call(
         // The request is already durably queued, so report it as accepted even if waiting for its
         // result failed.
         _ if is_queued => return Ok(accepted(app, run)),
-        _ => Problem::new(
-            Kind::OutcomeUnknown,
-            format!(
-                "The run is still in progress. Use GET /{app}@?run={run}&wait=30 to wait for its \
-                 replies."
-            ),
-        ),
+        waited => {
+            let mut detail = format!(
+                "The run is still in progress. Use GET /{app}@?run={run}&wait=30 to wait for its replies."
+            );
+            if waited.is_ok()
+                && let Some(error) = view.shared::<Apps>()?.last_error(run).await
+            {
+                detail += &format!(" Most recently, {error}");
+            }
+            Problem::new(Kind::OutcomeUnknown, detail)
+        }
     };
     Err(problem.header(LOCATION, location(app, run)))
 }
@@ -222,13 +226,7 @@ pub(super) async fn run(
         Problem::bad_request("The `run` parameter must be the 32-digit ID from the Location header.")
     })?;
     if verb == Verb::Delete {
-        return match permissions::apps(view, &Action::Call(app))?
-            .cancel(app, run, permissions::owner_of_runs(view))
-            .await?
-        {
-            true => Ok(empty(StatusCode::NO_CONTENT)),
-            false => Err(Problem::new(Kind::TooLate, "The run has already finished. Nothing changed.")),
-        };
+        return cancel(view, permissions::apps(view, &Action::Call(app))?, app, run).await;
     }
     match permissions::replies(
         view,
@@ -240,5 +238,12 @@ pub(super) async fn run(
     {
         Some(replies) => gathered(view, replies, headers),
         None => Ok(accepted(app, run)),
+    }
+}
+
+pub(super) async fn cancel(view: &View<'_>, apps: &Apps, app: &str, run: RunId) -> HttpResult {
+    match apps.cancel(app, run, permissions::owner_of_runs(view)).await? {
+        true => Ok(empty(StatusCode::NO_CONTENT)),
+        false => Err(Problem::new(Kind::TooLate, "The run has already finished. Nothing changed.")),
     }
 }

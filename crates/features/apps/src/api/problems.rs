@@ -1,5 +1,6 @@
 //! Maps app errors to RFC 9457 problem details.
 
+use crate::rules::error::split_stack;
 use crate::{AdminError, AppError};
 use http::StatusCode;
 use skein_server::http::problem::{Kind, Problem};
@@ -8,10 +9,13 @@ use std::time::Duration;
 impl From<AppError> for Box<Problem> {
     fn from(error: AppError) -> Self {
         let said = error.to_string();
-        let nothing = |kind| Problem::new(kind, format!("{said}. This request wrote nothing."));
+        let (message, stack) = split_stack(&said);
+        let nothing = |kind| Problem::new(kind, format!("{message}. This request wrote nothing.{stack}"));
         match error {
             AppError::NotFound(_) => nothing(Kind::AppNotFound),
-            AppError::Invalid(_) => Problem::new(Kind::InvalidApp, format!("{said}. Nothing changed.")),
+            AppError::Invalid(_) => {
+                Problem::new(Kind::InvalidApp, format!("{message}. Nothing changed.{stack}"))
+            }
             AppError::BadRequest(_) => nothing(Kind::BadRequest),
             AppError::Refused { status, index, .. } => {
                 let mut problem = Problem::new(Kind::AppRefused, said);
@@ -25,7 +29,7 @@ impl From<AppError> for Box<Problem> {
             AppError::TooLarge(_) => nothing(Kind::TooLarge),
             AppError::RunFailed(_) => Problem::new(
                 Kind::RunFailed,
-                format!("{said}. Writes made by the run's other events remain committed."),
+                format!("{message}. The run's earlier writes remain committed.{stack}"),
             ),
             AppError::QueueFull(_) => nothing(Kind::QueueFull).retry_after(Duration::from_secs(1)),
             AppError::TimedOut(_) => nothing(Kind::TimedOut),
@@ -36,6 +40,7 @@ impl From<AppError> for Box<Problem> {
                      Transaction-ID."
                 ),
             ),
+            AppError::IndexBuilding(_) => nothing(Kind::IndexBuilding).retry_after(Duration::from_secs(1)),
             AppError::Paused(_) => nothing(Kind::AppPaused),
             AppError::Revoked(_) => nothing(Kind::Forbidden),
             AppError::IdReused => nothing(Kind::TransactionIdReused),

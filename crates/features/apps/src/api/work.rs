@@ -47,7 +47,7 @@ pub(super) async fn work(
         () = view.stopped() => None,
         taken = apps.take_call(app, WAIT) => taken?,
     };
-    let Some((id, Call { handler, key, time, seed, data, .. })) = taken else {
+    let Some((id, Call { handler, key, caller, time, seed, data, .. })) = taken else {
         return Ok(empty(StatusCode::NO_CONTENT));
     };
     // The user's access may have been revoked during the wait.
@@ -60,7 +60,9 @@ pub(super) async fn work(
         ("call-time", time.0.to_string()),
         ("call-seed", format!("{seed:032x}")),
     ];
-    for (name, text) in named.into_iter().chain(key.map(|key| ("key", encode(&key).to_string()))) {
+    let key = key.map(|key| ("key", encode(&key).to_string()));
+    let caller = caller.map(|name| ("caller", encode(name.as_bytes()).to_string()));
+    for (name, text) in named.into_iter().chain(key).chain(caller) {
         HeaderValue::try_from(text).map(|value| response.headers_mut().insert(name, value)).ok();
     }
     Ok(response)

@@ -3,11 +3,12 @@
 //!
 //! The hostname is resolved once, and the connection uses a validated address. A hostname therefore
 //! cannot be used to reach this machine or its network unless the app also lists the resolved
-//! address.
+//! address. The exception is `localhost`, which reaches only loopback addresses.
 
-use crate::{Fetch, Fetched};
+use crate::{Fetch, FetchError, Fetched};
 use bytes::Bytes;
 use http::header::{CONTENT_TYPE, HOST, USER_AGENT};
+use http::uri::Authority;
 use http::{Request, Uri};
 use http_body_util::{BodyExt, Full, Limited};
 use skein_client::Connector;
@@ -28,34 +29,54 @@ pub(super) struct Fetcher(OnceLock<Result<Connector, String>>);
 
 impl Fetcher {
     /// Does not follow redirects: the workflow receives the redirect response.
-    pub(super) async fn fetch(&self, request: Fetch) -> Result<Fetched, String> {
-        let url: String = request.url.split('?').next().unwrap_or_default().chars().take(200).collect();
-        let fetched = tokio::time::timeout(WITHIN, self.send(request)).await;
+    pub(super) async fn fetch(&self, request: Fetch) -> Result<Fetched, FetchError> {
+        let url = request.url.parse::<Uri>().ok();
+        let url = url.filter(|it| matches!(it.scheme_str(), Some("http" | "https")));
+        let authority = url.as_ref().and_then(Uri::authority).filter(|it| !it.as_str().contains('@'));
+        let Some((url, authority)) = url.as_ref().zip(authority) else {
+            return Err(FetchError::Invalid(
+                "cannot fetch: the URL must be valid, and begin with https:// and a host".into(),
+            ));
+        };
+        let fetched = tokio::time::timeout(WITHIN, self.send(url, authority, request)).await;
         let fetched = fetched.unwrap_or_else(|_| Err(format!("no response within {WITHIN:?}").into()));
-        fetched.map_err(|why| format!("cannot fetch {url}: {why}"))
+        fetched.map_err(|why| {
+            // Omit the path and the query, which may contain a secret.
+            let message = format!("cannot fetch from {authority}: {why}");
+            let is_invalid = why.is::<FetchError>() || why.is::<http::Error>();
+            if is_invalid { FetchError::Invalid(message) } else { FetchError::Failed(message) }
+        })
     }
 
-    async fn send(&self, Fetch { url, method, headers, body, allowed }: Fetch) -> Result<Fetched, Failure> {
-        let url: Uri = url.parse()?;
-        let authority =
-            url.authority().filter(|it| url.scheme_str() == Some("https") && !it.as_str().contains('@'));
-        let authority = authority.ok_or("the URL must begin with https:// and a host")?;
-        let (host, port) = (authority.host().trim_matches(['[', ']']), authority.port_u16().unwrap_or(443));
+    async fn send(&self, url: &Uri, authority: &Authority, request: Fetch) -> Result<Fetched, Failure> {
+        let Fetch { method, headers, body, allowed, .. } = request;
+        let invalid = |why: String| Err(FetchError::Invalid(why).into());
+        let (host, is_tls) = (authority.host().trim_matches(['[', ']']), url.scheme_str() == Some("https"));
+        let port = authority.port_u16().unwrap_or(if is_tls { 443 } else { 80 });
+        let is_loopback =
+            host.eq_ignore_ascii_case("localhost") || host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback());
+        if !is_tls && !is_loopback {
+            return invalid("use https://; http:// is allowed only for loopback addresses".into());
+        }
         if !is_named(&allowed, host, port) {
-            return Err(format!("add {authority} to the app's allow.fetch").into());
+            return invalid(format!("add {}:{port} to the app's allow.fetch", authority.host()));
         }
         let addrs: Vec<SocketAddr> = tokio::net::lookup_host((host, port)).await?.collect();
-        let is_allowed =
-            |addr: &&SocketAddr| is_public(addr.ip()) || is_named(&allowed, &addr.ip().to_string(), port);
+        let is_allowed = |addr: &&SocketAddr| match is_loopback {
+            true => addr.ip().is_loopback(),
+            false => is_public(addr.ip()) || is_named(&allowed, &addr.ip().to_string(), port),
+        };
         let reachable: Vec<SocketAddr> = addrs.iter().filter(is_allowed).copied().collect();
         if let (Some(addr), []) = (addrs.first(), &reachable[..]) {
-            return Err(format!(
+            return invalid(format!(
                 "{host} resolves to {addr}, which is not public; add that address to the app's \
                  allow.fetch as well"
-            )
-            .into());
+            ));
         }
-        let connector = self.0.get_or_init(|| Connector::public().map_err(|why| why.to_string())).clone()?;
+        let connector = match is_tls {
+            true => self.0.get_or_init(|| Connector::public().map_err(|why| why.to_string())).clone()?,
+            false => Connector::new(false, None)?,
+        };
         let socket = connector.connect_to(host, &reachable).await?;
         let path = url.path_and_query().map_or("/", |it| it.as_str());
         let mut request = Request::builder().method(&method[..]).uri(path).header(HOST, authority.as_str());

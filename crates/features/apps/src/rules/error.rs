@@ -56,6 +56,15 @@ pub enum AppError {
     /// The named user's access was revoked after the call was sent.
     #[error("the caller, {0}, has been revoked or no longer has permission to call the app")]
     Revoked(String),
+    /// The handler queried an index that is not ready.
+    #[error("{0}")]
+    IndexBuilding(String),
+}
+
+/// Splits an error from a worker into its message and its stack trace, which is either empty or
+/// starts with a line break.
+pub(crate) fn split_stack(error: &str) -> (&str, &str) {
+    error.split_at(error.find("\n    at ").unwrap_or(error.len()))
 }
 
 impl AppError {
@@ -77,7 +86,10 @@ impl AppError {
             AppError::Rows(
                 WrittenElsewhere { .. } | InGroup { .. } | TableDropped { .. } | MemoryTable { .. },
             ) => false,
-            other => matches!(other, AppError::Rows(_) | AppError::Unknown(_) | AppError::Paused(_)),
+            other => matches!(
+                other,
+                AppError::Rows(_) | AppError::Unknown(_) | AppError::Paused(_) | AppError::IndexBuilding(_)
+            ),
         }
     }
 }

@@ -172,6 +172,13 @@ pub(crate) struct Listener {
     pub(crate) queue: QueueId,
 }
 
+impl Listener {
+    /// The handler's name.
+    pub(crate) fn handler(&self) -> Option<&str> {
+        self.app.queues.iter().find(|(_, queue)| **queue == self.queue).map(|(name, _)| &name[..])
+    }
+}
+
 /// Rejects a direct call to a handler that is triggered by a table or a schedule, because the
 /// handler could mistake the call's data for a real row change or tick.
 pub(crate) fn check_callable(app: &App, name: &str) -> Result<(), AppError> {

@@ -1,6 +1,7 @@
 //! The messages between a peer and a worker. `docs/WORKERS.md` defines them.
 
 use super::error::AppError;
+use super::retry::RetryOptions;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use bytes::Bytes;
@@ -30,6 +31,8 @@ pub struct Call {
     pub handler: String,
     /// The key of the call or event.
     pub key: Option<Bytes>,
+    /// The name of the user or app that sent the call or event.
+    pub caller: Option<String>,
     /// The call's timestamp, which is the same on every retry.
     pub time: TxClock,
     /// Identifies the call, and is the same on every retry.
@@ -55,8 +58,9 @@ impl ToWorker {
     pub fn into_json(self) -> Bytes {
         match self {
             ToWorker::Response(json) => json,
-            ToWorker::Call(Call { handler, key, time, seed, data, ahead }) => {
+            ToWorker::Call(Call { handler, key, caller, time, seed, data, ahead }) => {
                 let call = Object::new().with("handler", &handler).with("time", &time.0);
+                let call = caller.iter().fold(call, |call, caller| call.with("caller", caller));
                 let call = ahead.iter().fold(call, |call, ahead| call.raw("ahead", ahead));
                 call.with("seed", &format!("{seed:032x}")).key(key.as_deref()).value(Some(&data)).end()
             }
@@ -138,7 +142,10 @@ pub(crate) struct Report {
     get: Option<Box<Item>>,
     scan: Option<ScanQuestion>,
     id: Option<String>,
+    query: Option<Box<QueryRequest>>,
+    secret: Option<String>,
     step: Option<String>,
+    retry: Option<RetryOptions>,
     done: Option<Box<Item>>,
     fetch: Option<Box<Item>>,
     sleep: Option<String>,
@@ -149,6 +156,8 @@ pub(crate) struct Report {
     refuse: Option<u16>,
     detail: Option<String>,
     error: Option<String>,
+    /// Whether the error is a programming mistake.
+    pub(crate) bug: bool,
     /// Whether the worker must be retired after this call.
     pub(crate) exit: bool,
 }
@@ -186,12 +195,31 @@ pub(crate) struct ScanQuestion {
     pub(crate) phantoms: Option<String>,
 }
 
+/// A query on an index. The bounds are JSON, and `null` is kept so that it can be rejected.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub(crate) struct QueryRequest {
+    pub(crate) table: String,
+    pub(crate) index: String,
+    #[serde(deserialize_with = "even_null")]
+    pub(crate) is: Option<Box<RawValue>>,
+    #[serde(deserialize_with = "even_null")]
+    pub(crate) from: Option<Box<RawValue>>,
+    #[serde(deserialize_with = "even_null")]
+    pub(crate) to: Option<Box<RawValue>>,
+    pub(crate) limit: Option<usize>,
+    pub(crate) reverse: bool,
+    pub(crate) phantoms: Option<String>,
+}
+
 /// The action that a report requests.
 #[derive(Debug)]
 pub(crate) enum Request {
     Get(Box<Item>),
     Scan(ScanQuestion),
+    Query(Box<QueryRequest>),
     Id(String),
+    Secret(String),
     Flow(FlowQuestion),
     /// The call has finished, possibly with a final reply.
     End(Result<Option<Value>, AppError>),
@@ -200,7 +228,7 @@ pub(crate) enum Request {
 /// A request that only a workflow may make.
 #[derive(Debug)]
 pub(crate) enum FlowQuestion {
-    Step(String),
+    Step(String, RetryOptions),
     Done(Box<Item>),
     Fetch(Box<Item>),
     Sleep(String),
@@ -248,6 +276,9 @@ impl Report {
                 _ if report.refuse.is_some_and(|it| !(400..500).contains(&it)) => {
                     Err("the status of a rejection must be from 400 to 499".to_owned())
                 }
+                _ if report.retry.is_some() && report.step.is_none() => {
+                    Err("`retry` requires `step`".to_owned())
+                }
                 _ => Ok(report),
             }
         });
@@ -256,8 +287,13 @@ impl Report {
 
     fn questions(&self) -> usize {
         let items = [&self.get, &self.done, &self.fetch, &self.call].map(Option::is_some);
-        let texts = [&self.id, &self.step, &self.sleep].map(Option::is_some);
-        items.into_iter().chain(texts).chain([self.scan.is_some(), self.finish]).filter(|it| *it).count()
+        let texts = [&self.id, &self.secret, &self.step, &self.sleep].map(Option::is_some);
+        items
+            .into_iter()
+            .chain(texts)
+            .chain([self.scan.is_some(), self.query.is_some(), self.finish])
+            .filter(|it| *it)
+            .count()
     }
 
     /// Whether the worker is waiting for a response.
@@ -265,9 +301,15 @@ impl Report {
         self.questions() != 0
     }
 
+    /// The texts that may end up in a log.
+    pub(crate) fn messages(&mut self) -> impl Iterator<Item = &mut String> {
+        self.log.iter_mut().chain(&mut self.error).chain(&mut self.detail)
+    }
+
     /// Takes the request or the result out of the report.
     pub(crate) fn request(&mut self) -> Request {
-        let flow = (self.step.take().map(FlowQuestion::Step))
+        let retry = self.retry.take().unwrap_or_default();
+        let flow = (self.step.take().map(|name| FlowQuestion::Step(name, retry)))
             .or(self.done.take().map(FlowQuestion::Done))
             .or(self.fetch.take().map(FlowQuestion::Fetch))
             .or(self.sleep.take().map(FlowQuestion::Sleep))
@@ -278,6 +320,8 @@ impl Report {
         let error = self.refuse.map(refusal).or(self.error.take().map(|why| AppError::Failed(clipped(why))));
         (self.get.take().map(Request::Get))
             .or(self.scan.take().map(Request::Scan))
+            .or(self.query.take().map(Request::Query))
+            .or(self.secret.take().map(Request::Secret))
             .or(self.id.take().map(Request::Id))
             .or(flow.map(Request::Flow))
             .or(error.map(|error| Request::End(Err(error))))
@@ -286,10 +330,13 @@ impl Report {
 }
 
 /// Truncates a worker's message for use in logs and errors.
-pub(crate) fn clipped(mut text: String) -> String {
-    const BYTES_MAX: usize = 2000;
-    if BYTES_MAX < text.len() {
-        text.truncate(text.floor_char_boundary(BYTES_MAX));
+pub(crate) fn clipped(text: String) -> String {
+    clipped_to(2000, text)
+}
+
+pub(crate) fn clipped_to(bytes_max: usize, mut text: String) -> String {
+    if bytes_max < text.len() {
+        text.truncate(text.floor_char_boundary(bytes_max));
         text.push('…');
     }
     text
@@ -400,6 +447,27 @@ pub struct Fetch {
     pub body: Option<Value>,
     /// The hosts that the app may reach.
     pub allowed: Vec<String>,
+}
+
+/// The reason that a [`Fetch`] has no response, for the app's author.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum FetchError {
+    /// The request is malformed or not allowed, and was not sent.
+    #[error("{0}")]
+    Invalid(String),
+    /// The request failed, but may have reached the server.
+    #[error("{0}")]
+    Failed(String),
+}
+
+impl FetchError {
+    /// Encodes the error for the worker.
+    pub(crate) fn into_json(self) -> Bytes {
+        match self {
+            FetchError::Invalid(why) => Object::new().with("error", &why).with("invalid", &true).end(),
+            FetchError::Failed(why) => Object::new().with("error", &why).end(),
+        }
+    }
 }
 
 /// The response to a [`Fetch`].

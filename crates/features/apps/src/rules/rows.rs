@@ -1,10 +1,13 @@
 //! The storage format of events and runs. `docs/format/` describes the layout of their rows.
 
 use super::error::AppError;
-use super::protocol::json;
+use super::protocol::{clipped_to, json};
+use super::retry::RetryPolicy;
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use serde_json::value::RawValue;
+use skein_api::apps::{StepInfo, WorkflowInfo};
 use skein_cell::RequestError;
 use skein_model::access::Caller;
 use skein_model::anchor::place;
@@ -16,7 +19,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// The leading format byte of a postcard-encoded value. Zero denotes a [`RowChange`].
-const FORMAT: u8 = 2;
+const FORMAT: u8 = 3;
 
 pub(crate) fn encode(value: &impl Serialize) -> Value {
     // Writing to memory cannot fail.
@@ -119,9 +122,51 @@ pub(crate) struct Event {
     pub(crate) error: String,
     /// The app's version at the last failure. A new deployment cancels the retry delay.
     pub(crate) failed_version: u64,
-    /// The client or other app that sent the event.
-    pub(crate) caller: Option<Caller>,
+    /// The retry policy of the step that last failed, until the workflow makes progress.
+    pub(crate) retry: Option<RetryPolicy>,
+    pub(crate) sender: Sender,
     pub(crate) flow: FlowState,
+}
+
+/// The origin of an event. The default describes a trigger or a schedule.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Sender {
+    /// The name of the user or app, if the cell has users.
+    pub(crate) name: Option<String>,
+    /// The client or other app whose permission must be checked again before the event starts.
+    pub(crate) caller: Option<Caller>,
+    /// Whether a client called the handler and waits for its result, possibly through workflows.
+    pub(crate) is_synchronous: bool,
+}
+
+/// A finished operation of a workflow.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Step {
+    pub(crate) name: String,
+    pub(crate) time: TxClock,
+    /// The JSON response that a replay gives to the worker.
+    pub(crate) response: Bytes,
+    /// Whether this is a step that was rejected or has used up its attempts.
+    pub(crate) has_failed: bool,
+}
+
+impl Step {
+    fn info(&self) -> StepInfo {
+        #[derive(Default, Deserialize)]
+        struct Response<'a> {
+            #[serde(borrow, alias = "replies", alias = "base64")]
+            value: Option<&'a RawValue>,
+            error: Option<String>,
+        }
+        let Response { value, error } = serde_json::from_slice(&self.response).unwrap_or_default();
+        let excerpt = |text: &str| clipped_to(200, text.chars().take(201).collect());
+        StepInfo {
+            name: excerpt(&self.name),
+            time: self.time.0,
+            result: value.map(RawValue::get).map(excerpt),
+            error: error.as_deref().map(excerpt),
+        }
+    }
 }
 
 /// The progress of a workflow.
@@ -130,8 +175,7 @@ pub(crate) struct FlowState {
     /// The app version that the workflow started with, stripped of all other handlers. The catalog
     /// may no longer contain this version.
     pub(crate) version: Option<Arc<AppVersion>>,
-    /// The name of each finished step, and the response given to the worker.
-    pub(crate) steps: Vec<(String, Bytes)>,
+    pub(crate) steps: Vec<Step>,
     /// The number of events that the workflow has emitted.
     pub(crate) emitted: u32,
     /// Whether any step has written a row, emitted an event, made a call or sent an HTTP request.
@@ -156,7 +200,8 @@ impl Event {
             not_before,
             error,
             failed_version: 0,
-            caller: None,
+            retry: None,
+            sender: Sender::default(),
             flow,
         }
     }
@@ -178,6 +223,43 @@ impl Event {
     /// The operation that stores the event.
     pub(crate) fn op(&self, key: EventKey) -> RowOp {
         RowOp::new(APP_EVENTS, key.in_table(APP_EVENTS), WriteOp::Update(encode(self)))
+    }
+
+    /// The delay that follows the last failed attempt.
+    pub(crate) fn backoff(&self) -> Duration {
+        self.retry.unwrap_or(RetryPolicy::DEFAULT).delay_after(self.attempts)
+    }
+
+    /// Records that a workflow has made progress. From now on, it runs to completion even if its
+    /// caller is revoked.
+    pub(crate) fn advance(&mut self) {
+        (self.attempts, self.retry, self.sender.caller) = (0, None, None);
+    }
+
+    /// The key, with non-text bytes escaped.
+    pub(crate) fn key_text(&self) -> Option<String> {
+        let key = self.key.as_ref()?;
+        Some(String::from_utf8(key.to_vec()).unwrap_or_else(|_| key.escape_ascii().to_string()))
+    }
+
+    pub(crate) fn run(&self) -> Option<RunId> {
+        self.place.as_ref().map(|place| place.run)
+    }
+
+    pub(crate) fn step_infos(&self) -> Vec<StepInfo> {
+        self.flow.steps.iter().map(Step::info).collect()
+    }
+
+    /// The operations that record the outcome and any steps in the event's run, if it has one.
+    pub(crate) fn end(&self, (app, handler): (&str, &str), ending: &Ending) -> Vec<RowOp> {
+        let Some(place) = &self.place else { return Vec::new() };
+        let mut ops = vec![place.end(ending)];
+        if !self.flow.steps.is_empty() {
+            let info = WorkflowInfo { handler: format!("{app}@{handler}"), steps: self.step_infos() };
+            let key = place.run.key(&[&[RunId::WORKFLOWS], &place.path[..]].concat());
+            ops.push(RowOp::new(APP_RUNS, key, WriteOp::Update(encode(&info))));
+        }
+        ops
     }
 
     pub(crate) fn seed(&self) -> u128 {
@@ -203,6 +285,15 @@ pub(crate) fn number_placeholders(ops: &mut [RowOp]) {
 pub struct RunId(pub(crate) u128);
 
 impl RunId {
+    /// The first position in the keys of the rows that hold the steps of finished workflows. These
+    /// rows sort after the outcomes.
+    const WORKFLOWS: u32 = u32::MAX;
+
+    /// The key at which the outcomes end and the steps of workflows begin.
+    pub(crate) fn workflows_key(self) -> Bytes {
+        [&self.0.to_be_bytes()[..], &RunId::WORKFLOWS.to_be_bytes()].concat().into()
+    }
+
     pub(crate) fn at(number: u128, hash: u32) -> RunId {
         RunId(number >> 32 << 32 | u128::from(hash))
     }
@@ -222,6 +313,11 @@ impl RunId {
     /// dropped. The head row is kept, because those events may not be due for years.
     pub(crate) fn stop(self, why: &str) -> RowOp {
         self.change_head(serde_json::json!({ "stopped": why }))
+    }
+
+    /// Returns an operation that records a failed attempt, for callers who stop waiting.
+    pub(crate) fn note_error(self, error: &str) -> RowOp {
+        self.change_head(serde_json::json!({ "error": error }))
     }
 
     /// Detaches the remaining events, so that they no longer write to the run's rows.
@@ -284,13 +380,20 @@ pub(crate) struct RunPlace {
 }
 
 /// The head (first) row of a run. It is stored as JSON, so that the leader can increment `events`
-/// without causing a conflict. The run is complete when the number of its other rows equals
+/// without causing a conflict. The run is complete when the number of its outcomes equals
 /// `events`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct RunHead {
     pub(crate) events: u64,
     pub(crate) app: String,
+    /// The name of the first handler or event.
+    pub(crate) handler: String,
+    /// When the run was created, in microseconds since 1970.
+    pub(crate) time: u64,
+    /// The latest failed attempt that was followed by a retry.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) error: Option<String>,
     /// The caller's user name. Empty if the run was started by an event.
     pub(crate) user: String,
     /// Distinguishes a retry from a different call with the same transaction ID.
@@ -325,7 +428,8 @@ impl RunPlace {
 
     /// Returns the operations that write the run's head row and schedule the run for deletion.
     pub(crate) fn begin(&self, head: RunHead, now: TxClock) -> [RowOp; 2] {
-        let head = serde_json::to_vec(&RunHead { ends: self.ends.0, ..head }).unwrap_or_default();
+        let head =
+            serde_json::to_vec(&RunHead { time: now.0, ends: self.ends.0, ..head }).unwrap_or_default();
         let head = RowOp::new(APP_RUNS, self.run.key(&[]), WriteOp::Update(json(head.into())));
         [head, self.run.expire(now, between(now, self.ends))]
     }

@@ -146,16 +146,15 @@ impl Apps {
         })
     }
 
-    /// Pauses or resumes an app.
-    pub(crate) async fn pause(
+    /// Makes a change that does not affect triggers or schedules, and returns the changed app.
+    pub(crate) async fn change(
         &self,
         cell: &Cell,
         name: &str,
-        is_paused: bool,
+        change: AppChange,
     ) -> Result<Arc<App>, AdminError> {
-        cell.change_catalog(Command::Apps(AppChange::Pause(name.to_owned(), is_paused)), step_deadline())
-            .await?;
-        self.refresh(step_deadline()).await?;
+        cell.change_catalog(Command::Apps(change), step_deadline()).await?;
+        self.refresh(step_deadline()).await.map_err(|error| AppError::Unknown(error.to_string()))?;
         Ok(self.known_app(name)?)
     }
 
@@ -283,7 +282,7 @@ impl Apps {
         if copied < state.version {
             let expect =
                 vec![if read.value.is_some() { Expect::VersionIn(vec![read.time]) } else { Expect::Absent }];
-            let copy = binary(postcard::to_stdvec(&*state).unwrap_or_default().into());
+            let copy = binary(postcard::to_stdvec(&state.for_backups()).unwrap_or_default().into());
             let mut ops = vec![RowOp { expect, ..RowOp::new(APP_CODE, STATE_KEY.into(), copy) }];
             for app in state.apps.values() {
                 let new = app.schedules.iter().filter(|(_, since)| copied < **since);

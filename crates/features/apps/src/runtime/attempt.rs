@@ -1,5 +1,7 @@
 //! One attempt to run a handler: the exchange of messages with its worker.
 
+mod query;
+
 use super::draft::{Draft, Emitted, Row, Seen};
 use super::stats::Running;
 use super::{Apps, value_bytes};
@@ -9,14 +11,16 @@ use crate::rules::protocol::{
     Call, DATA_BYTES_MAX, FlowQuestion, Item, Object, Report, Request, ScanQuestion, ToWorker, array,
     clipped, parse_delay,
 };
-use crate::rules::rows::{Due, number_of};
+use crate::rules::redaction::redact;
+use crate::rules::retry::Cause;
+use crate::rules::rows::{Due, Sender, number_of};
 use crate::workers::{Lease, UsualReads, WorkerError};
 use base64::Engine as _;
 use bytes::Bytes;
 use skein_catalog::CatalogState;
-use skein_cell::{RequestError, ScanRequest};
+use skein_cell::{RequestError, ScanRequest, ScanRow};
 use skein_model::access::{Action, Caller, Principal, TableRef};
-use skein_model::apps::{App, AppVersion};
+use skein_model::apps::{App, AppVersion, Secret};
 use skein_model::limits::{BATCH_BYTES_MAX, BATCH_OPS_MAX, VALUE_BYTES_MAX};
 use skein_model::{Cost, KeyRange, RowOp, TableId, TtlRule, TxClock, Value, WriteOp, row_hash};
 use std::collections::BTreeMap;
@@ -66,6 +70,26 @@ fn refuse_large(value: Option<&Value>) -> Result<(), Stop> {
             Err(AppError::TooLarge(why).into())
         }
         None => Ok(()),
+    }
+}
+
+/// The number of rows to read for a scan or query: one more than is allowed, unless the handler's
+/// own limit is lower.
+fn rows_wanted(limit: Option<usize>) -> usize {
+    limit.unwrap_or(SCAN_ROWS + 1).min(BATCH_OPS_MAX + 1)
+}
+
+/// A row in the result of a scan or query.
+struct Found {
+    key: Bytes,
+    /// The version's timestamp, or `None` for the transaction's own write.
+    time: Option<TxClock>,
+    value: Option<Value>,
+}
+
+impl From<ScanRow> for Found {
+    fn from(row: ScanRow) -> Found {
+        Found { key: row.key, time: Some(row.time), value: row.value }
     }
 }
 
@@ -168,9 +192,14 @@ impl Scope {
         }
     }
 
-    /// Identifies this app as the sender, if the event is addressed to another app.
-    pub(super) fn caller_of(&self, event: &str) -> Option<Caller> {
-        Caller::of(&self.user, event.split_once('@').filter(|(app, _)| *app != self.app.name)?.0)
+    /// Identifies this app as the sender of an event.
+    pub(super) fn sender_of(&self, event: &str) -> Sender {
+        let other_app = event.split_once('@').map(|(app, _)| app).filter(|app| *app != self.app.name);
+        Sender {
+            name: self.user.number().map(|_| self.app.name.clone()),
+            caller: other_app.and_then(|app| Caller::of(&self.user, app)),
+            is_synchronous: false,
+        }
     }
 
     /// Returns the handlers that receive an event sent by this app.
@@ -220,12 +249,32 @@ pub(super) struct Attempt<'a> {
     asked: UsualReads,
     /// The number of keys that the handler has generated.
     pub(super) drawn: u64,
+    /// The secrets that the handler has read.
+    secrets: Vec<Secret>,
+    /// Why the attempt has failed, if it has.
+    pub(super) cause: Cause,
 }
 
 impl<'a> Attempt<'a> {
     pub(super) fn new(apps: &'a Apps, scope: Scope, earlier: &'a Draft) -> Attempt<'a> {
         let (draft, replies, lease, running, handler, key, seed, asked, drawn) = Default::default();
-        Attempt { apps, scope, earlier, draft, replies, lease, running, handler, key, seed, asked, drawn }
+        let (secrets, cause) = Default::default();
+        Attempt {
+            apps,
+            scope,
+            earlier,
+            draft,
+            replies,
+            lease,
+            running,
+            handler,
+            key,
+            seed,
+            asked,
+            drawn,
+            secrets,
+            cause,
+        }
     }
 
     pub(super) fn into_parts(self) -> (Draft, Scope) {
@@ -300,6 +349,7 @@ impl<'a> Attempt<'a> {
     async fn converse(&mut self, mut message: ToWorker) -> Result<Option<FlowQuestion>, Stop> {
         loop {
             let mut report = self.exchange(message).await.inspect_err(|_| self.lease = None)?;
+            report.messages().for_each(|text| self.redact(text));
             let request = report.request();
             self.scope.renew(self.apps.state())?;
             if let Request::End(_) = request {
@@ -315,6 +365,7 @@ impl<'a> Attempt<'a> {
                 std::mem::take(&mut report.log),
             );
             if let Request::End(Err(error)) = request {
+                self.cause = if report.bug { Cause::Bug } else { Cause::Exception };
                 return Err(error.into());
             }
             if let Err(stop) = self.take_effects(report).await {
@@ -329,6 +380,8 @@ impl<'a> Attempt<'a> {
                     Err(stop) => Err(stop),
                 },
                 Request::Scan(question) => self.scan(question).await,
+                Request::Query(query) => Box::pin(self.query(*query)).await,
+                Request::Secret(name) => self.secret(&name).await,
                 Request::Id(table) => self.draw_key(&table),
             };
             message = ToWorker::Response(match answer {
@@ -353,7 +406,11 @@ impl<'a> Attempt<'a> {
         if deadline <= now {
             return Err(late());
         }
-        match timeout_at(deadline.min(now + patience), lease.exchange(message)).await {
+        let exchanged = timeout_at(deadline.min(now + patience), lease.exchange(message)).await;
+        if !matches!(exchanged, Ok(Ok(_))) {
+            self.cause = Cause::Worker;
+        }
+        match exchanged {
             Ok(Ok(json)) => Report::parse(&json).map_err(failed),
             Ok(Err(WorkerError::Gone)) => Err(Stop::Again),
             Ok(Err(WorkerError::Died(why))) => Err(Stop::Died(format!("the worker exited: {why}"))),
@@ -364,6 +421,39 @@ impl<'a> Attempt<'a> {
         }
     }
 
+    async fn secret(&mut self, name: &str) -> Result<Bytes, Stop> {
+        let app = &self.scope.app.name;
+        let find = || self.apps.known_app(app).ok()?.secrets.get(name).cloned();
+        if find().is_none() {
+            self.apps.refresh(self.scope.deadline).await?;
+        }
+        let secret = find().ok_or_else(|| {
+            failed(format!("the secret {name:?} is not set; run `skein app secret set {app} {name}`"))
+        })?;
+        let response = Object::new().with("value", secret.expose()).end();
+        if !self.secrets.contains(&secret) {
+            self.secrets.push(secret);
+        }
+        Ok(response)
+    }
+
+    /// Masks the app's secrets.
+    fn redact(&self, text: &mut String) {
+        let current = self.scope.app.secrets.iter().filter_map(|(_, value)| value);
+        redact(text, &current.chain(&self.secrets).collect::<Vec<_>>());
+    }
+
+    /// Rejects a step's name or result if it contains a secret that the workflow has read.
+    pub(super) fn check_storable(&self, bytes: &[u8]) -> Result<(), AppError> {
+        let secrets = Vec::from_iter(&self.secrets);
+        if !secrets.is_empty() && redact(&mut String::from_utf8_lossy(bytes).into_owned(), &secrets) {
+            let why = "the name or result of a step contains a secret, which would be stored and backed up; \
+                       return only the fields that later steps need";
+            return Err(AppError::Invalid(why.to_owned()));
+        }
+        Ok(())
+    }
+
     fn end(&mut self, reply: Option<Value>) -> Result<(), Stop> {
         self.replies.extend(reply);
         self.check_limits()?;
@@ -372,9 +462,9 @@ impl<'a> Attempt<'a> {
 
     /// Rejects a transaction whose writes depend on a scan, unless the handler allows phantoms.
     pub(super) fn check_scans(&self) -> Result<(), Stop> {
-        if self.draft.has_strict_scan && self.draft.has_effects() {
+        if self.draft.has_effects() && self.draft.risks_phantoms() {
             return Err(failed(
-                "a read-write transaction cannot detect rows inserted into a scanned range; scan with \
+                "a read-write transaction cannot detect rows inserted into the range of a scan or query; pass \
                  {phantoms: \"allowed\"}, and if inserts matter, also read a row that every insert \
                  updates",
             ));
@@ -414,8 +504,8 @@ impl<'a> Attempt<'a> {
             let due = Due::requested(delay, item.at.map(TxClock)).map_err(failed)?;
             for to in self.scope.recipients(&item.name)? {
                 self.draft.bytes += data.bytes.len() + key.as_ref().map_or(0, Bytes::len);
-                let caller = self.scope.caller_of(&item.name);
-                self.draft.emits.push(Emitted { to, key: key.clone(), due, data: data.clone(), caller });
+                let sender = self.scope.sender_of(&item.name);
+                self.draft.emits.push(Emitted { to, key: key.clone(), due, data: data.clone(), sender });
             }
             self.check_limits_soon()?;
         }
@@ -522,40 +612,58 @@ impl<'a> Attempt<'a> {
         self.scope.begin_read(table, || keys.clone())?;
         self.draft.scans += 1;
         self.draft.has_strict_scan |= phantoms.as_deref() != Some("allowed");
-        if !self.earlier.reads.is_empty() || !self.earlier.writes.is_empty() {
-            // A commit cannot validate a whole range, so a call that scans never shares a commit.
-            return Err(Stop::Again);
-        }
+        self.check_is_first()?;
         let is_within = |row: &&Row| row.0 == table && keys.contains(&row.1);
         let own: Vec<Row> = self.draft.writes.keys().filter(is_within).cloned().collect();
-        let wanted = limit.unwrap_or(SCAN_ROWS + 1).min(BATCH_OPS_MAX + 1);
+        let wanted = rows_wanted(limit);
         let mut request = ScanRequest { keys_only: false, ..ScanRequest::keys(table, keys.start, keys.end) };
         request.window.until = self.scope.snapshot;
         let (stored, _) =
             self.apps.scan(request, (wanted + own.len(), VALUE_BYTES_MAX), self.scope.deadline).await?;
-        self.draft.read_bytes += value_bytes(&stored);
-        if VALUE_BYTES_MAX < value_bytes(&stored) {
-            return Err(failed(format!(
-                "a scan can return at most {VALUE_BYTES_MAX} bytes; specify a lower limit"
-            )));
-        }
+        self.count_scanned(value_bytes(&stored))?;
         let mut rows: BTreeMap<_, _> =
-            stored.into_iter().map(|row| (row.key, (Some(row.time), row.value))).collect();
-        rows.extend(own.iter().map(|row| (row.1.clone(), (None, self.draft.written(row).flatten()))));
-        let rows: Vec<_> = rows.into_iter().filter(|(_, (_, value))| value.is_some()).take(wanted).collect();
-        if limit.is_none() && SCAN_ROWS < rows.len() {
+            stored.into_iter().map(|row| (row.key.clone(), Found::from(row))).collect();
+        for row in own {
+            let value = self.draft.written(&row).flatten();
+            rows.insert(row.1.clone(), Found { key: row.1, time: None, value });
+        }
+        let rows: Vec<_> = rows.into_values().filter(|row| row.value.is_some()).take(wanted).collect();
+        let known = self.draft.reads.len();
+        let response = self.return_rows(table, &rows, limit)?;
+        self.draft.scanned += self.draft.reads.len() - known;
+        Ok(response)
+    }
+
+    /// A commit cannot validate a whole range, so a call that reads one must not follow other calls
+    /// in a shared commit.
+    fn check_is_first(&self) -> Result<(), Stop> {
+        if self.earlier.reads.is_empty() && self.earlier.writes.is_empty() {
+            Ok(())
+        } else {
+            Err(Stop::Again)
+        }
+    }
+
+    fn count_scanned(&mut self, bytes: usize) -> Result<(), Stop> {
+        self.draft.read_bytes += bytes;
+        if VALUE_BYTES_MAX < bytes {
             return Err(failed(format!(
-                "the range has more than {SCAN_ROWS} rows; specify a limit for the scan"
+                "a scan or query can return at most {VALUE_BYTES_MAX} bytes; specify a lower limit"
             )));
         }
-        rows.iter().try_for_each(|(_, (_, value))| refuse_large(value.as_ref()))?;
-        let known = self.draft.reads.len();
-        for (key, (time, _)) in &rows {
+        Ok(())
+    }
+
+    /// Adds the result of a scan or query to the read set, and encodes it for the worker.
+    fn return_rows(&mut self, table: TableId, rows: &[Found], limit: Option<usize>) -> Result<Bytes, Stop> {
+        if limit.is_none() && SCAN_ROWS < rows.len() {
+            return Err(failed(format!("the range has more than {SCAN_ROWS} rows; specify a limit")));
+        }
+        for Found { key, time, value } in rows {
+            refuse_large(value.as_ref())?;
             time.map_or(Ok(()), |time| self.saw(&(table, key.clone()), (time, true)))?;
         }
-        self.draft.scanned += self.draft.reads.len() - known;
-        let rows =
-            rows.iter().map(|(key, (_, value))| Object::new().key(Some(key)).value(value.as_ref()).end());
+        let rows = rows.iter().map(|row| Object::new().key(Some(&row.key)).value(row.value.as_ref()).end());
         Ok(Object::new().raw("rows", &array(rows)).end())
     }
 

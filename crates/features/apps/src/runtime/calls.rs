@@ -10,7 +10,7 @@ use super::draft::{Draft, Emitted};
 use crate::rules::error::AppError;
 use crate::rules::manifest::{Listener, addressed, check_callable};
 use crate::rules::protocol::{Call, check_data};
-use crate::rules::rows::{Due, Ending, RunHead, RunId, RunPlace, later, number_of};
+use crate::rules::rows::{Due, Ending, RunHead, RunId, RunPlace, Sender, later, number_of};
 use crate::workers::Waiter;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
@@ -119,6 +119,7 @@ impl RoutedCall {
         RunHead {
             events: events as u64,
             app: app.clone(),
+            handler: name.clone(),
             user: user.clone(),
             fingerprint,
             ..RunHead::default()
@@ -326,12 +327,17 @@ impl Apps {
             if let Some([head, expiry]) = root.as_ref().map(|it| it.begin(call.head(listeners.len()), now)) {
                 ops.extend([RowOp { expect: vec![Expect::Absent], ..head }, expiry]);
             }
+            let sender = Sender {
+                name: caller.as_ref().map(|it| it.user.clone()),
+                caller: caller.clone(),
+                is_synchronous: call.request.mode == CallMode::Now && listeners.len() == 1,
+            };
             let emits = listeners.into_iter().map(|to| Emitted {
                 to,
                 key: key.clone(),
                 due,
                 data: data.clone(),
-                caller: caller.clone(),
+                sender: sender.clone(),
             });
             ops.extend(self.event_ops(emits.collect(), root.as_ref().map(|root| (root, 0)), 0, run.hash()));
             if self.commit(ops, None, deadline).await?.is_ok() {
@@ -498,7 +504,13 @@ impl Apps {
             Ok(()) => Ok(std::mem::take(&mut attempt.replies)),
             Err(Stop::Died(why)) if pending.has_killed => Err(AppError::Failed(why)),
             Err(Stop::Error(error))
-                if !matches!(error, AppError::Rows(_) | AppError::TimedOut(_) | AppError::Paused(_)) =>
+                if !matches!(
+                    error,
+                    AppError::Rows(_)
+                        | AppError::TimedOut(_)
+                        | AppError::Paused(_)
+                        | AppError::IndexBuilding(_)
+                ) =>
             {
                 Err(error)
             }
@@ -538,6 +550,7 @@ impl Apps {
         let message = Call {
             handler: name.clone(),
             key: key.clone(),
+            caller: call.request.caller.as_ref().map(|it| it.user.clone()),
             time,
             seed: call.seed,
             data: data.clone(),

@@ -44,16 +44,15 @@ impl Apps {
                     .await?
                     .0
                 {
-                    let Event { key, error, .. } = event_of(&row)?;
-                    let key = key.map(|key| {
-                        String::from_utf8(key.to_vec()).unwrap_or_else(|_| key.escape_ascii().to_string())
-                    });
+                    let event = event_of(&row)?;
                     dead.push(DeadEvent {
                         id: id_of(&row),
                         handler: handler.clone(),
-                        key,
+                        key: event.key_text(),
                         time: row.time.0,
-                        error,
+                        run: event.run().map(|run| run.to_string()),
+                        steps: event.step_infos(),
+                        error: event.error,
                     });
                 }
             }
@@ -94,7 +93,8 @@ impl Apps {
                             Event { place: None, attempts: 0, not_before: TxClock::ZERO, ..event_of(row)? };
                         // An administrator who retries one specific event has approved it, so clear
                         // the caller to skip the permission check.
-                        (event.flow.version, event.caller) = (None, event.caller.filter(|_| id.is_none()));
+                        event.sender.caller.take_if(|_| id.is_some());
+                        (event.flow.version, event.retry) = (None, None);
                         ops.extend(
                             EventKey::of_row(DEAD_LETTERS, &row.key)
                                 .filter(|_| retries)

@@ -57,6 +57,8 @@ struct Dispatcher {
     is_in_step: bool,
     /// The app state version that all waiting lanes have seen.
     version: u32,
+    /// The app state version at which the queues were last counted.
+    counted: u32,
 }
 
 impl Drop for Dispatcher {
@@ -102,6 +104,7 @@ impl Job for DispatchEvents {
                     stranded: Stranded::default(),
                     is_in_step: false,
                     version: 0,
+                    counted: apps.state().apps.version,
                 };
                 let report = report.clone();
                 let run =
@@ -131,16 +134,7 @@ impl Dispatcher {
         while let Some(first) = self.keys(from, None, 1).await?.pop() {
             self.queues.insert(first.queue, Queue::starting_at(first));
             self.stranded.search_from(first);
-            let (apps, request) = (self.apps.clone(), self.request(first, Some(first.queue)));
-            self.spawn(Box::pin(async move {
-                loop {
-                    match apps.count(request.clone(), step_deadline()).await {
-                        Ok(events) => return Done::Counted(first.queue, events),
-                        Err(error) => tracing::debug!(%error, "cannot count waiting events; retrying"),
-                    }
-                    sleep(SLEEP_MAX).await;
-                }
-            }));
+            self.count_from(first);
             from = EventKey::first_of(QueueId(first.queue.0 + 1));
         }
         loop {
@@ -180,6 +174,20 @@ impl Dispatcher {
 
     fn spawn(&mut self, task: BoxFuture<'static, Done>) {
         self.tasks.spawn(task);
+    }
+
+    /// Starts to count the events in a queue.
+    fn count_from(&mut self, first: EventKey) {
+        let (apps, request) = (self.apps.clone(), self.request(first, Some(first.queue)));
+        self.spawn(Box::pin(async move {
+            loop {
+                match apps.count(request.clone(), step_deadline()).await {
+                    Ok(events) => return Done::Counted(first.queue, events),
+                    Err(error) => tracing::debug!(%error, "cannot count waiting events; retrying"),
+                }
+                sleep(SLEEP_MAX).await;
+            }
+        }));
     }
 
     /// A scan of the keys starting at `from`, in one queue or in all queues.
@@ -279,6 +287,12 @@ impl Dispatcher {
             // Resume all paused lanes, because the new deployment may have fixed the failures that
             // paused them.
             self.queues.values_mut().for_each(Queue::wake);
+        }
+        if std::mem::replace(&mut self.counted, version) != version {
+            // An operator may have cancelled events that are not yet in memory.
+            for id in Vec::from_iter(self.queues.iter().filter(|it| it.1.waiting() != 0).map(|it| *it.0)) {
+                self.count_from(EventKey::first_of(id));
+            }
         }
         for (id, queue) in self.queues.iter_mut().filter(|(_, queue)| queue.waiting() != 0) {
             let owner = state.apps.owner(*id);

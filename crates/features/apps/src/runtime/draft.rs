@@ -7,15 +7,15 @@
 use super::Apps;
 use crate::rules::error::AppError;
 use crate::rules::manifest::Listener;
-use crate::rules::rows::{Due, Event, Input, RunPlace};
+use crate::rules::rows::{Due, Event, Input, RunPlace, Sender};
 use bytes::Bytes;
 use futures_util::future::{TryFutureExt as _, try_join_all};
 use skein_catalog::CatalogState;
-use skein_model::access::Caller;
 use skein_model::apps::EventKey;
+use skein_model::index::{Index, IndexKey};
 use skein_model::planted::{self, Bug};
 use skein_model::{Expect, RowOp, TableId, TxClock, Value, WriteOp, row_hash};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use tokio::time::Instant;
 
 pub(super) type Row = (TableId, Bytes);
@@ -31,7 +31,7 @@ pub(super) struct Emitted {
     /// When the event is due. `None` means at the commit timestamp.
     pub(super) due: Option<Due>,
     pub(super) data: Value,
-    pub(super) caller: Option<Caller>,
+    pub(super) sender: Sender,
 }
 
 #[derive(Debug, Default)]
@@ -47,6 +47,9 @@ pub(super) struct Draft {
     pub(super) scans: usize,
     /// Whether any scan disallowed phantoms.
     pub(super) has_strict_scan: bool,
+    /// The values that queries did not find in unique indexes. If the transaction adds such a value
+    /// itself, the index rules out a phantom.
+    pub(super) absent_values: Vec<(TableId, Index, IndexKey)>,
     /// The number of rows in `reads` that scans have returned.
     pub(super) scanned: usize,
 }
@@ -70,6 +73,23 @@ impl Draft {
 
     pub(super) fn has_effects(&self) -> bool {
         !self.writes.is_empty() || !self.emits.is_empty()
+    }
+
+    /// The buffered writes to a table: each key with its value, or `None` for a deletion.
+    pub(super) fn writes_to(&self, table: TableId) -> impl Iterator<Item = (&Bytes, Option<Value>)> {
+        let rows = self.writes.range((table, Bytes::new())..).map(|(row, _)| row);
+        rows.take_while(move |row| row.0 == table).map(|row| (&row.1, self.written(row).flatten()))
+    }
+
+    /// Whether a concurrent insert could invalidate a read that did not allow phantoms.
+    pub(super) fn risks_phantoms(&self) -> bool {
+        let mut added = BTreeMap::<TableId, BTreeSet<IndexKey>>::new();
+        self.has_strict_scan
+            || self.absent_values.iter().any(|(table, index, value)| {
+                let keys = |(_, value): (_, Option<Value>)| index.index_keys(value.as_ref());
+                let all = || self.writes_to(*table).filter_map(keys).flatten().collect();
+                !added.entry(index.rows).or_insert_with(all).contains(value)
+            })
     }
 
     /// Discards the effects. The read set must still be validated, because the result depends on
@@ -173,7 +193,7 @@ impl Apps {
         home: u32,
     ) -> Vec<RowOp> {
         let (now, first_id) = (self.now(), self.0.cell.random_u64() >> 1);
-        let op = |(number, Emitted { to, key, due, data, caller }): (u32, Emitted)| {
+        let op = |(number, Emitted { to, key, due, data, sender }): (u32, Emitted)| {
             let hash = key.as_ref().map_or_else(|| self.beside(home), |key| self.hash_of(&to.app, key));
             let since = if matches!(due, Some(Due::At(time)) if now < time) { TxClock::ZERO } else { now };
             let due = due.map_or(now, |due| due.time(now));
@@ -181,7 +201,7 @@ impl Apps {
             let first = EventKey { queue: to.queue, due, id: first_id + u64::from(number), hash, since };
             let place = parent.map(|(place, earlier)| place.child(earlier + number));
             let event =
-                Event { place, depth, not_before, caller, ..Event::new(first, Input::Data(data), key) };
+                Event { place, depth, not_before, sender, ..Event::new(first, Input::Data(data), key) };
             if planted::is(Bug::PeerDueTime) && due <= now {
                 // Planted bug: behave as if the call came through a peer whose clock is up to a
                 // second behind.

@@ -5,11 +5,12 @@
 
 use super::attempt::{Attempt, Scope, Stop};
 use super::draft::{Draft, Emitted};
-use super::workflow::{Fetches, diverged};
+use super::workflow::{Fetches, Position, diverged};
 use super::{Apps, step_deadline};
-use crate::rules::error::AppError;
-use crate::rules::protocol::{Call, Object, array, clipped, json};
+use crate::rules::error::{AppError, split_stack};
+use crate::rules::protocol::{Call, Object, array, json};
 use crate::rules::queue::Handled;
+use crate::rules::retry::Cause;
 use crate::rules::rows::{Ending, Event, Input, RunHead, RunId, RunPlace, encode, later};
 use crate::rules::schedule::Schedule;
 use crate::rules::stranded::TOLERANCE;
@@ -26,10 +27,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 
-/// After this many failed attempts, an event becomes a dead letter.
-const ATTEMPTS_MAX: u8 = 8;
-/// The initial and maximum retry delay. The delay grows fourfold after each failure.
-const RETRY: std::ops::Range<Duration> = Duration::from_millis(100)..Duration::from_secs(300);
+/// The retry delay after repeated conflicts.
+const YIELD: Duration = Duration::from_millis(100);
 /// The retry delay when the cell cannot serve an event.
 const PAUSE: Duration = Duration::from_millis(300);
 /// After this many conflicts, an event yields to other events.
@@ -39,11 +38,6 @@ const CONFLICTS_MAX: u32 = 8;
 const WAIT_MAX: Duration = Duration::from_secs(5);
 /// The additional commit timeout per row, because each row may need to claim unique values.
 const COMMIT_TIME_PER_ROW: Duration = Duration::from_millis(3);
-
-/// The backoff after the given number of failed attempts.
-fn pause_after(attempts: u8) -> Duration {
-    RETRY.end.min(RETRY.start * 4u32.pow(u32::from(attempts.clamp(1, ATTEMPTS_MAX)) - 1))
-}
 
 /// An event as read from its row.
 #[derive(Debug, Clone)]
@@ -108,7 +102,7 @@ impl Apps {
         if 1 < keys.len() {
             match self.run_batch(&keys, written).await {
                 Ok(true) => return all(Handled::Gone),
-                Err(Stop::Again) => return all(Handled::Later(later(self.now(), RETRY.start / 10))),
+                Err(Stop::Again) => return all(Handled::Later(later(self.now(), YIELD / 10))),
                 Err(Stop::Error(error)) if error.passes() => {
                     return all(Handled::Later(later(self.now(), PAUSE)));
                 }
@@ -145,7 +139,7 @@ impl Apps {
                 }
             }
         }
-        Handled::Later(later(self.now(), RETRY.start))
+        Handled::Later(later(self.now(), YIELD))
     }
 
     async fn read_event(&self, key: EventKey, written: TxClock) -> Result<Option<StoredEvent>, AppError> {
@@ -211,8 +205,8 @@ impl Apps {
             (None, _) => {
                 Err(AppError::Failed(format!("version {} has no such handler", scope.version.number)))
             }
-            (Some(handler), Some((done, _))) if !handler.is_workflow => {
-                Err(diverged("a handler without steps", done))
+            (Some(handler), Some(done)) if !handler.is_workflow => {
+                Err(diverged("a handler without steps", &done.name))
             }
             _ => Ok(scope),
         }
@@ -253,9 +247,7 @@ impl Apps {
         // failure.
         let is_redeployed =
             stored.event.attempts != 0 && stored.event.failed_version < owner.app.version.number;
-        if !is_redeployed
-            && now < not_before
-            && not_before <= later(now, pause_after(stored.event.attempts) + TOLERANCE)
+        if !is_redeployed && now < not_before && not_before <= later(now, stored.event.backoff() + TOLERANCE)
         {
             return Ok(Handled::Later(not_before));
         }
@@ -269,8 +261,9 @@ impl Apps {
             return self.await_callee(&owner, stored).await;
         }
         let (nothing, mut began) = (Draft::default(), Instant::now());
+        let (mut position, mut cause) = (None, Cause::default());
         let ran = async {
-            self.check_caller(stored.event.caller.as_ref()).await?;
+            self.check_caller(stored.event.sender.caller.as_ref()).await?;
             let mut scope = self.scope_of(&owner, &stored.event)?;
             let pool = self.pool(&owner.app.name, Some(&scope.version));
             let Some(lease) = held.filter(|it| Arc::ptr_eq(it.pool(), &pool)).or_else(|| pool.try_take())
@@ -285,12 +278,13 @@ impl Apps {
             let mut attempt = Attempt::new(self, scope, &nothing);
             let ran = match attempt.scope.version.manifest.handlers[&owner.name].is_workflow {
                 true => {
-                    self.run_workflow(&owner, &mut attempt, (lease, call), &mut stored, &mut carried.fetches)
+                    let (position, fetches) = (position.insert(Position::default()), &mut carried.fetches);
+                    self.run_workflow(&owner, &mut attempt, (lease, call), position, &mut stored, fetches)
                         .await
                 }
                 false => attempt.run(lease, call).await.map(|()| None),
             };
-            carried.has_waited = carried.fetches.take_news();
+            (carried.has_waited, cause) = (carried.fetches.take_news(), attempt.cause);
             carried.has_only_read = ran.is_err() || !attempt.draft.has_effects();
             match ran {
                 Ok(Some(handled)) => Ok(Ok(handled)),
@@ -340,7 +334,7 @@ impl Apps {
             Err(Stop::Error(error)) if !error.passes() => error,
             Err(stop) => return Err(stop),
         };
-        let handled = self.fail_event(&owner, &mut stored, error.clone()).await?;
+        let handled = self.fail_event(&owner, &mut stored, &error, cause, position).await?;
         self.0.stats.ended(self, &owner.app, &owner.name, began.elapsed(), Some(&error));
         Ok(handled)
     }
@@ -360,7 +354,7 @@ impl Apps {
 
     /// Whether an event is obsolete because its run was stopped or its schedule was replaced. If
     /// the run's rows have expired, also detaches the event from the run.
-    async fn is_obsolete(&self, owner: &Owner, event: &mut Event) -> Result<bool, Stop> {
+    pub(super) async fn is_obsolete(&self, owner: &Owner, event: &mut Event) -> Result<bool, Stop> {
         if let Input::Tick(Some(since)) = event.input {
             if owner.app.schedules.get(&owner.name).is_some_and(|it| *it == since) {
                 return Ok(false);
@@ -374,51 +368,6 @@ impl Apps {
         let head = self.head(place.run).await?;
         event.place.take_if(|place| head.as_ref().is_none_or(|head| head.ends != place.ends.0));
         Ok(head.is_some_and(|head| head.stopped.is_some()))
-    }
-
-    async fn fail_event(
-        &self,
-        owner: &Owner,
-        stored: &mut StoredEvent,
-        error: AppError,
-    ) -> Result<Handled, Stop> {
-        let event = &mut stored.event;
-        (event.attempts, event.error) = (event.attempts + 1, clipped(error.to_string()));
-        event.failed_version = owner.app.version.number;
-        event.not_before = later(self.now(), pause_after(event.attempts));
-        let (not_before, name) = (event.not_before, format!("{}@{}", owner.app.name, owner.name));
-        let place = event.place.as_ref().filter(|place| place.has_caller);
-        let is_first = place.map(|place| place.path.len() == 1 && !event.flow.has_effects);
-        let event_outcome = match (&error, is_first) {
-            (AppError::Refused { .. }, Some(true)) => EventOutcome::Complete(Err(error)),
-            (AppError::Refused { status, detail, .. }, Some(false)) => EventOutcome::Complete(Err(
-                AppError::RunFailed(format!("{name} rejected the event with status {status}: {detail}")),
-            )),
-            // Retrying does not help with these errors.
-            (
-                AppError::Refused { .. }
-                | AppError::TooLarge(_)
-                | AppError::Invalid(_)
-                | AppError::Revoked(_),
-                _,
-            ) => EventOutcome::DeadLetter(error),
-            _ if ATTEMPTS_MAX <= event.attempts => EventOutcome::DeadLetter(error),
-            _ => EventOutcome::Requeue,
-        };
-        let (stays, dies) = (
-            matches!(event_outcome, EventOutcome::Requeue),
-            matches!(event_outcome, EventOutcome::DeadLetter(_)),
-        );
-        self.commit_event(owner, stored, None, event_outcome).await?;
-        if dies {
-            self.0.stats.log(
-                self,
-                &owner.app.name,
-                &owner.name,
-                vec![format!("an event became a dead letter: {}", stored.event.error)],
-            );
-        }
-        Ok(if stays { Handled::Later(not_before) } else { Handled::Gone })
     }
 
     /// Runs changes as one batch. Returns `false` if they must run individually.
@@ -480,7 +429,8 @@ impl Apps {
             Input::Change(_) => json(changes.pop().unwrap_or_default()),
         };
         let key = event.key.clone().filter(|_| events.len() == 1);
-        Ok(Call { handler: owner.name.clone(), key, time: event.time, seed: event.seed(), data, ahead: None })
+        let (handler, caller) = (owner.name.clone(), event.sender.name.clone());
+        Ok(Call { handler, key, caller, time: event.time, seed: event.seed(), data, ahead: None })
     }
 
     async fn show_change(&self, scope: &Scope, change: &RowChange, time: TxClock) -> Result<Bytes, Stop> {
@@ -557,14 +507,16 @@ impl Apps {
             EventOutcome::DeadLetter(error) => {
                 let key = self.new_key(stored.key, now, Duration::ZERO).in_table(DEAD_LETTERS);
                 ops.push(RowOp::new(DEAD_LETTERS, key, WriteOp::Update(encode(&event))));
-                let (app, name) = (&owner.app.name, &owner.name);
+                let (app, name, error) = (&owner.app.name, &owner.name, error.to_string());
+                let (error, stack) = split_stack(&error);
                 Some(Err(AppError::RunFailed(format!(
-                    "{app}@{name} has failed: {error}; see `skein app dead-letters {app}`"
+                    "{app}@{name} has failed: {error}; see `skein app dead-letters {app}`{stack}"
                 ))))
             }
         };
-        let ended = ending.zip(event.place.as_ref());
-        ops.extend(ended.as_ref().map(|(ending, place)| place.end(ending)));
+        if let Some(ending) = &ending {
+            ops.extend(event.end((&owner.app.name, &owner.name), ending));
+        }
         // Put the event's row first, so that its cohort becomes the transaction's anchor. This also
         // marks the commit as background work that no client is waiting for.
         ops.insert(
@@ -641,7 +593,9 @@ impl Apps {
         let mut root =
             RunPlace::root(run, later(last, RunPlace::KEPT), app.version.manifest.limits.run_events);
         root.has_caller = has_caller;
-        let head = RunHead { events: emits.len() as u64, app: app.name.clone(), ..RunHead::default() };
+        let handler = emits.first().and_then(|it| it.to.handler()).unwrap_or_default().to_owned();
+        let head =
+            RunHead { events: emits.len() as u64, app: app.name.clone(), handler, ..RunHead::default() };
         let mut ops = self.event_ops(emits, Some((&root, 0)), depth + 1, run.hash());
         ops.extend(root.begin(head, now));
         (run, ops)

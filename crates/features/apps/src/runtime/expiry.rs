@@ -5,7 +5,7 @@
 //! to select candidates, and the [stopwatch](super::ages) determines whether they are old enough to
 //! delete.
 
-use super::runs::rows_of;
+use super::runs::{outcomes_of, rows_of};
 use super::{Apps, WeakApps, step_deadline};
 use crate::rules::error::AppError;
 use crate::rules::rows::{RunId, decode};
@@ -89,7 +89,8 @@ impl Apps {
         let (run, mut ops) = (RunId::of_expiry(&expiry.key)?, vec![deletion(APP_RUN_EXPIRY, expiry)]);
         let request = ScanRequest { keys_only: true, ..rows_of(run) };
         let Some(head) = self.head(run).await? else { return Ok(ops) };
-        if head.ends != 0 && self.count(request.clone(), step_deadline()).await? <= head.events {
+        let outcomes = ScanRequest { keys_only: true, ..outcomes_of(run) };
+        if head.ends != 0 && self.count(outcomes, step_deadline()).await? <= head.events {
             ops.extend([run.detach(), run.expire(self.now(), DETACHED_KEPT)]);
             return Ok(ops);
         }

@@ -18,6 +18,8 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 const LOOK: std::ops::Range<Duration> = Duration::from_millis(2)..Duration::from_millis(250);
 /// For runs with more events than this, the rows are counted before they are read.
 const FEW_EVENTS: u64 = 32;
+/// The reason that is recorded when a client stops a run.
+pub(super) const CANCELLED: &str = "the run was cancelled";
 
 /// The runs that have waiters on this peer.
 #[derive(Default)]
@@ -65,7 +67,7 @@ impl Apps {
             if self.ending_of(run).await?.is_some() {
                 return Ok(false);
             }
-            self.stop_run(run, "the run was cancelled").await.map(|()| true)
+            self.stop_run(run, CANCELLED).await.map(|()| true)
         })
     }
 
@@ -75,6 +77,11 @@ impl Apps {
         stopped
             .map(drop)
             .map_err(|_| AppError::TimedOut("the run could not be stopped; try again".to_owned()))
+    }
+
+    /// The latest failed attempt in a run, if that can be read promptly.
+    pub(crate) async fn last_error(&self, run: RunId) -> Option<String> {
+        timeout_at(Instant::now() + LOOK.end, self.head(run)).await.ok()?.ok()??.error
     }
 
     /// Reads a run's head row.
@@ -113,12 +120,12 @@ impl Apps {
         }
     }
 
-    async fn ending_of(&self, run: RunId) -> Result<Option<Ending>, AppError> {
+    pub(super) async fn ending_of(&self, run: RunId) -> Result<Option<Ending>, AppError> {
         let Some(head) = self.head(run).await? else { return Ok(Some(Err(unknown(run)))) };
         if let Some(why) = head.stopped {
             return Ok(Some(Err(AppError::RunFailed(why))));
         }
-        let request = rows_of(run);
+        let request = outcomes_of(run);
         if FEW_EVENTS < head.events
             && self.count(request.clone(), super::step_deadline()).await? <= head.events
         {
@@ -149,14 +156,23 @@ impl Apps {
     }
 }
 
-/// A scan of a run's rows. It selects the smallest slice, so that only their cohort is queried.
-pub(super) fn rows_of(run: RunId) -> ScanRequest {
+/// The smallest slice that contains a hash. A scan of this slice queries only one cohort.
+pub(super) fn slice_of(hash: u32) -> Slice {
     const SLICES: u32 = 1 << 31;
-    let slice = Slice::try_from((run.hash() % SLICES, SLICES)).unwrap_or(Slice::ALL);
-    ScanRequest { slice, ..with_prefix(APP_RUNS, &run.0.to_be_bytes()) }
+    Slice::try_from((hash % SLICES, SLICES)).unwrap_or(Slice::ALL)
 }
 
-fn unknown(run: RunId) -> AppError {
+/// A scan of all of a run's rows.
+pub(super) fn rows_of(run: RunId) -> ScanRequest {
+    ScanRequest { slice: slice_of(run.hash()), ..with_prefix(APP_RUNS, &run.0.to_be_bytes()) }
+}
+
+/// A scan of a run's head and the outcomes of its events.
+pub(super) fn outcomes_of(run: RunId) -> ScanRequest {
+    ScanRequest { end: Some(run.workflows_key()), ..rows_of(run) }
+}
+
+pub(super) fn unknown(run: RunId) -> AppError {
     AppError::NotFound(format!(
         "run {run} was not found; runs are kept for nine days, and are visible to the user who started \
          them"

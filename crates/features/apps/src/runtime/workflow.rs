@@ -7,13 +7,17 @@ use super::attempt::{Attempt, Stop, failed};
 use super::draft::Emitted;
 use super::events::{EventOutcome, Owner, StoredEvent, time_allowed};
 use crate::rules::error::AppError;
-use crate::rules::protocol::{Call, Fetch, FlowQuestion, Item, Object, array, clipped, parse_delay};
+use crate::rules::protocol::{
+    Call, Fetch, FetchError, Fetched, FlowQuestion, Item, Object, array, clipped, parse_delay,
+};
 use crate::rules::queue::Handled;
-use crate::rules::rows::{Event, between, encode, number_of};
+use crate::rules::retry::RetryPolicy;
+use crate::rules::rows::{Event, Sender, Step, between, encode, number_of};
 use crate::workers::Lease;
 use bytes::Bytes;
 use skein_model::apps::AppVersion;
 use skein_model::limits::VALUE_BYTES_MAX;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -44,11 +48,20 @@ impl Fetches {
 
 /// An attempt's position in the sequence of steps.
 #[derive(Default)]
-struct Position {
+pub(super) struct Position {
     /// The number of steps that this attempt has completed or skipped.
-    passed: usize,
-    /// The current step and the number of requests that it has made.
-    open: Option<(String, usize)>,
+    pub(super) passed: usize,
+    pub(super) open: Option<OpenStep>,
+}
+
+/// A step that is running.
+pub(super) struct OpenStep {
+    pub(super) name: String,
+    pub(super) retry: RetryPolicy,
+    /// The version that the workflow keeps once the step's outcome is recorded.
+    pub(super) version: Arc<AppVersion>,
+    /// The number of HTTP requests that the step has made.
+    requests: usize,
 }
 
 /// The action to take after a workflow's request.
@@ -66,12 +79,13 @@ impl Apps {
         owner: &Owner,
         attempt: &mut Attempt<'_>,
         (lease, call): (Lease, Call),
+        position: &mut Position,
         stored: &mut StoredEvent,
         fetches: &mut Fetches,
     ) -> Result<Option<Handled>, Stop> {
-        let (mut position, mut question) = (Position::default(), attempt.begin(lease, call).await?);
+        let mut question = attempt.begin(lease, call).await?;
         while let Some(asked) = question {
-            match self.execute(owner, attempt, asked, &mut position, stored, fetches).await {
+            match self.execute(owner, attempt, asked, position, stored, fetches).await {
                 Ok(Next::Response(json)) => question = attempt.answer(json).await?,
                 Ok(Next::Wait(handled)) => return Ok(Some(handled)),
                 Err(stop) => {
@@ -84,7 +98,7 @@ impl Apps {
             return Err(failed("the workflow ended in the middle of a step"));
         }
         match stored.event.flow.steps.get(position.passed) {
-            Some((done, _)) => Err(diverged("its end", done).into()),
+            Some(done) => Err(diverged("its end", &done.name).into()),
             None => Ok(None),
         }
     }
@@ -99,28 +113,28 @@ impl Apps {
         fetches: &mut Fetches,
     ) -> Result<Next, Stop> {
         let name = match (&question, &position.open) {
-            (FlowQuestion::Done(_) | FlowQuestion::Fetch(_), Some((name, _))) => name.clone(),
+            (FlowQuestion::Done(_) | FlowQuestion::Fetch(_), Some(OpenStep { name, .. })) => name.clone(),
             (FlowQuestion::Done(_) | FlowQuestion::Fetch(_), None) => {
                 return Err(failed("fetch can be used only within a step"));
             }
-            (_, Some((name, _))) => {
+            (_, Some(OpenStep { name, .. })) => {
                 return Err(failed(format!("{name} has not finished, and steps cannot be nested")));
             }
             _ if attempt.draft.has_effects() => {
                 return Err(failed("a workflow can write only within a step"));
             }
-            (FlowQuestion::Step(name), None) => format!("step {name:?}"),
+            (FlowQuestion::Step(name, _), None) => format!("step {name:?}"),
             (FlowQuestion::Sleep(_), None) => "a sleep".to_owned(),
             (FlowQuestion::Call(item), None) => format!("a call of {:?}", item.name),
             (FlowQuestion::Finish, None) => "its finish".to_owned(),
         };
-        if let Some((done, reply)) = stored.event.flow.steps.get(position.passed) {
+        if let Some(Step { name: done, response, .. }) = stored.event.flow.steps.get(position.passed) {
             if *done != name {
                 return Err(diverged(&name, done).into());
             }
             position.passed += 1;
             attempt.replies.clear();
-            return Ok(Next::Response(reply.clone()));
+            return Ok(Next::Response(response.clone()));
         }
         if STEPS_MAX <= position.passed {
             return Err(AppError::TooLarge(format!(
@@ -132,16 +146,20 @@ impl Apps {
         let mut next = stored.clone();
         let (event, mut ops, mut event_outcome) = (&mut next.event, Vec::new(), EventOutcome::Requeue);
         event.flow.replies.append(&mut attempt.replies);
-        event.flow.version.get_or_insert_with(|| {
+        let finished = |name, response| Step { name, time: self.now(), response, has_failed: false };
+        let version = event.flow.version.get_or_insert_with(|| {
             let mut version = AppVersion::clone(&attempt.scope.version);
             version.manifest.handlers.retain(|name, _| *name == owner.name);
             version.into()
         });
         match question {
-            FlowQuestion::Step(_) => {
+            FlowQuestion::Step(_, retry) => {
+                attempt.check_storable(name.as_bytes())?;
+                let retry = RetryPolicy::new(&retry).map_err(failed)?;
+                position.open = Some(OpenStep { name, retry, version: version.clone(), requests: 0 });
                 attempt.replies = event.flow.replies.split_off(stored.event.flow.replies.len());
                 // Keys generated in different steps are distinct, even after a replay.
-                (position.open, attempt.drawn) = (Some((name, 0)), (position.passed as u64) << 32);
+                attempt.drawn = (position.passed as u64) << 32;
                 return Ok(Next::Response(NOTHING));
             }
             FlowQuestion::Fetch(item) => {
@@ -157,25 +175,26 @@ impl Apps {
             }
             FlowQuestion::Done(mut item) => {
                 attempt.check_scans()?;
-                event
-                    .flow
-                    .steps
-                    .push((name, Object::new().with("done", &true).value(item.value()?.as_ref()).end()));
+                let value = item.value()?;
+                value.iter().try_for_each(|value| attempt.check_storable(&value.bytes))?;
+                let response = Object::new().with("done", &true).value(value.as_ref()).end();
+                event.flow.steps.push(finished(name, response));
             }
             FlowQuestion::Sleep(delay) => {
                 event_outcome = EventOutcome::Delay(parse_delay(&delay).map_err(failed)?);
-                event.flow.steps.push((name, NOTHING));
+                event.flow.steps.push(finished(name, NOTHING));
             }
             FlowQuestion::Call(mut item) => {
                 let (key, data) = (item.key()?, item.data()?);
                 let emits = attempt.scope.recipients(&item.name)?.into_iter();
+                let is_synchronous = event.sender.is_synchronous && event.place.is_some() && emits.len() == 1;
                 let emits: Vec<_> = emits
                     .map(|to| Emitted {
                         to,
                         key: key.clone(),
                         due: None,
                         data: data.clone(),
-                        caller: attempt.scope.caller_of(&item.name),
+                        sender: Sender { is_synchronous, ..attempt.scope.sender_of(&item.name) },
                     })
                     .collect();
                 self.0.stats.emitted(&owner.app, &owner.name, &emits);
@@ -184,12 +203,11 @@ impl Apps {
             }
             FlowQuestion::Finish => {
                 let replies = std::mem::take(&mut event.flow.replies);
-                ops.extend(event.place.take().map(|place| place.end(&Ok(replies))));
-                event.flow.steps.push((name, NOTHING));
+                (ops, event.place) = (event.end((&owner.app.name, &owner.name), &Ok(replies)), None);
+                event.flow.steps.push(finished(name, NOTHING));
             }
         }
-        // Once started, a workflow runs to completion even if its caller is revoked.
-        (event.attempts, event.caller) = (0, None);
+        event.advance();
         let has_fetched = fetches.step == position.passed && !fetches.answers.is_empty();
         event.flow.has_effects |= has_fetched || event.flow.awaits.is_some() || attempt.draft.has_effects();
         check_size(event)?;
@@ -227,7 +245,7 @@ impl Apps {
         if fetches.step != position.passed {
             *fetches = Fetches { step: position.passed, ..Fetches::default() };
         }
-        let Some((_, number)) = &mut position.open else { return Err(Stop::Again) };
+        let Some(OpenStep { requests: number, .. }) = &mut position.open else { return Err(Stop::Again) };
         *number += 1;
         let (body, mut headers, Item { url, method, .. }) = (item.value()?, item.headers()?, item);
         let method = method.unwrap_or_else(|| if body.is_some() { "POST" } else { "GET" }.to_owned());
@@ -255,7 +273,7 @@ impl Apps {
         }
         let allowed = attempt.scope.version.manifest.fetch.clone();
         let response = self.0.platform.fetch(Fetch { url, method, headers, body, allowed }).await;
-        let reply = response.map_or_else(|why| Object::new().with("error", &why).end(), |it| it.into_json());
+        let reply = response.map_or_else(FetchError::into_json, Fetched::into_json);
         fetches.answers.push((request, reply));
         fetches.has_news = true;
         Err(Stop::Again)
@@ -283,11 +301,9 @@ impl Apps {
             ending.map(|replies| array(replies.iter().map(|it| Object::new().value(Some(it)).end())));
         let reply = replies.map_or_else(failure, |replies| Object::new().raw("replies", &replies).end());
         stored.event.flow.awaits = None;
-        stored.event.flow.steps.push((name, reply));
-        if let (Err(error), Some((_, reply))) =
-            (check_size(&stored.event), stored.event.flow.steps.last_mut())
-        {
-            *reply = failure(error);
+        stored.event.flow.steps.push(Step { name, time: self.now(), response: reply, has_failed: false });
+        if let (Err(error), Some(step)) = (check_size(&stored.event), stored.event.flow.steps.last_mut()) {
+            step.response = failure(error);
         }
         self.commit_event(owner, &mut stored, None, EventOutcome::Requeue).await?;
         Err(Stop::Again)
@@ -303,7 +319,7 @@ pub(super) fn diverged(found: &str, recorded: &str) -> AppError {
 }
 
 /// Rejects an event that is so large that its row would have no room left for an error message.
-fn check_size(event: &Event) -> Result<(), AppError> {
+pub(super) fn check_size(event: &Event) -> Result<(), AppError> {
     const BYTES_MAX: usize = VALUE_BYTES_MAX - (16 << 10);
     if BYTES_MAX < encode(event).bytes.len() {
         let why = format!("a workflow's input and step results must total at most {BYTES_MAX} bytes");

@@ -35,6 +35,8 @@ struct Conversation<'a> {
     rng: &'a mut Rng,
     /// The writes for the next report.
     writes: Vec<Json>,
+    /// Whether a workflow is between steps, where it must be deterministic.
+    is_between_steps: bool,
 }
 
 impl Site {
@@ -47,8 +49,13 @@ impl Site {
             }
             match self.apps.take_call(APP, Duration::from_secs(rng.between(1, 30))).await {
                 Ok(Some((id, call))) => {
-                    let mut attempt =
-                        Conversation { site: &self, call: id, rng: &mut rng, writes: Vec::new() };
+                    let mut attempt = Conversation {
+                        site: &self,
+                        call: id,
+                        rng: &mut rng,
+                        writes: Vec::new(),
+                        is_between_steps: false,
+                    };
                     if let Some(last) = attempt.handle(call).await {
                         attempt.ask(last).await;
                     }
@@ -71,7 +78,7 @@ impl Conversation<'_> {
                 return None;
             }
             1 => pause(self.rng.between(900, 1500)).await,
-            2..5 => report = json!({ "error": "the worker has a bad day" }),
+            2..5 if !self.is_between_steps => report = json!({ "error": "the worker has a bad day" }),
             5..60 => pause(self.rng.below(60)).await,
             _ => {}
         }
@@ -163,13 +170,14 @@ impl Conversation<'_> {
         json!({ "name": name, "key": key, "value": { "id": id } })
     }
 
-    /// A workflow consisting of a step, a sleep, a call and another step.
+    /// A workflow consisting of a step, a sleep, a call, and a step with a fallback.
     async fn flow(&mut self, id: &str) -> Option<Json> {
+        self.is_between_steps = true;
         let first = self.step(&format!("{id}/first")).await?;
         self.ask(json!({ "sleep": format!("{SLEEP_MILLIS}ms") })).await?;
         let callee = self.event("leaf", format!("{id}/0"));
         let called = self.ask(json!({ "call": callee })).await?;
-        let last = self.step(&format!("{id}/last")).await?;
+        let last = self.step_with_fallback(&format!("{id}/last")).await?;
         let mut replies = vec![json!({ "value": first })];
         replies.extend(
             called["replies"].as_array().cloned().unwrap_or_else(|| vec![json!({ "value": called })]),
@@ -182,8 +190,34 @@ impl Conversation<'_> {
         if stored["done"] == true {
             return Some(stored["value"].take());
         }
+        self.complete_step(name).await
+    }
+
+    async fn complete_step(&mut self, name: &str) -> Option<Json> {
         let effect = self.effect(name, Json::Null);
-        self.ask(json!({ "done": { "value": effect } })).await.map(|_| effect)
+        self.is_between_steps = false;
+        self.ask(json!({ "done": { "value": effect } })).await?;
+        self.is_between_steps = true;
+        Some(effect)
+    }
+
+    /// Runs an unreliable step, and catches its final failure. The step and its fallback have the
+    /// same effect, so the checker notices if both or neither of them commit.
+    async fn step_with_fallback(&mut self, name: &str) -> Option<Json> {
+        let mut stored = self.ask(json!({ "step": "unreliable", "retry": { "attempts": 2 } })).await?;
+        if stored["done"] == true {
+            return Some(stored["value"].take());
+        } else if !stored["error"].is_null() {
+            self.site.shared.count("failed steps that were caught");
+            return self.step(name).await;
+        }
+        let failure = match self.rng.below(3) {
+            0 => return self.complete_step(name).await,
+            1 => json!({ "refuse": 402 }),
+            _ => json!({ "error": "the service is down" }),
+        };
+        self.effect(name, Json::Null);
+        self.ask(failure).await.and(None)
     }
 
     /// Handles a trigger by appending each change's timestamp and `mark` field to a per-row list.

@@ -1,5 +1,5 @@
 use super::*;
-use crate::rules::protocol::{Fetch, Fetched, json};
+use crate::rules::protocol::{Fetch, FetchError, Fetched, json};
 use crate::rules::rows::{RunHead, RunPlace, later};
 use crate::workers::{Platform, Worker};
 use bytes::Bytes;
@@ -30,7 +30,7 @@ impl Platform for NoWorkers {
         false
     }
 
-    fn fetch(&self, _: Fetch) -> BoxFuture<'_, Result<Fetched, String>> {
+    fn fetch(&self, _: Fetch) -> BoxFuture<'_, Result<Fetched, FetchError>> {
         unreachable!("the test has no app")
     }
 }

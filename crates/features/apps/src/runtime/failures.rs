@@ -1,0 +1,115 @@
+//! Commits the consequence of a failed attempt: a retry, a failed step, an error for the caller or
+//! a dead letter. `rules/retry.rs` decides whether to retry.
+
+use super::Apps;
+use super::attempt::Stop;
+use super::events::{EventOutcome, Owner, StoredEvent};
+use super::workflow::{OpenStep, Position, check_size};
+use crate::rules::error::AppError;
+use crate::rules::protocol::{Object, clipped};
+use crate::rules::queue::Handled;
+use crate::rules::retry::{Cause, Decision, Failure, Location, RetryPolicy};
+use crate::rules::rows::{Event, Step, later};
+use skein_model::TxClock;
+
+impl Apps {
+    /// `position` is `None` unless the attempt ran a workflow.
+    pub(super) async fn fail_event(
+        &self,
+        owner: &Owner,
+        stored: &mut StoredEvent,
+        error: &AppError,
+        cause: Cause,
+        position: Option<Position>,
+    ) -> Result<Handled, Stop> {
+        let (event, now) = (&mut stored.event, self.now());
+        let step = position.as_ref().and_then(|it| it.open.as_ref());
+        let location = match (&position, step) {
+            (None, _) => Location::Handler,
+            (_, None) => Location::BetweenSteps,
+            _ => Location::Step,
+        };
+        (event.attempts, event.error) = (event.attempts + 1, clipped(error.to_string()));
+        (event.failed_version, event.retry) =
+            (owner.app.version.number, step.map(|it| it.retry).or(event.retry));
+        let failure = Failure {
+            error,
+            cause,
+            location,
+            attempts: event.attempts,
+            policy: event.retry.unwrap_or(RetryPolicy::DEFAULT),
+            is_synchronous: event.sender.is_synchronous && event.place.is_some(),
+            has_failed_step: event.flow.steps.iter().any(|it| it.has_failed),
+        };
+        let (name, mut ops) = (format!("{}@{}", owner.app.name, owner.name), Vec::new());
+        let outcome = match (failure.decide(), step) {
+            (Decision::Retry, _) => {
+                event.not_before = later(now, event.backoff());
+                let within = step.map(|it| format!(" in {}", clipped(it.name.clone()))).unwrap_or_default();
+                let note = format!("attempt {} of {name} failed{within}: {}", event.attempts, event.error);
+                ops.extend(
+                    event.place.as_ref().filter(|it| it.has_caller).map(|it| it.run.note_error(&note)),
+                );
+                EventOutcome::Requeue
+            }
+            (Decision::FailStep, Some(step)) => fail_step(event, step, error, now),
+            _ => final_outcome(event, &name, error, step),
+        };
+        let is_dead_letter = matches!(outcome, EventOutcome::DeadLetter(_));
+        // If the workflow did nothing about a failed step, a retry of the dead letter runs that
+        // step again. Otherwise the failure stays recorded, because it may have been compensated.
+        let has_replayed_all = position.as_ref().is_some_and(|it| it.passed == event.flow.steps.len());
+        if is_dead_letter
+            && has_replayed_all
+            && step.is_none()
+            && event.retry.is_none()
+            && cause != Cause::Worker
+        {
+            event.flow.steps.pop_if(|it| it.has_failed);
+        }
+        let handled = match outcome {
+            EventOutcome::Requeue => Handled::Later(event.not_before.max(now)),
+            _ => Handled::Gone,
+        };
+        self.commit_event_with(owner, stored, None, outcome, ops).await?;
+        if is_dead_letter {
+            let line = format!("an event became a dead letter: {}", stored.event.error);
+            self.0.stats.log(self, &owner.app.name, &owner.name, vec![line]);
+        }
+        Ok(handled)
+    }
+}
+
+/// Records an error as the result of a step, so that the next replay throws it into the workflow.
+fn fail_step(event: &mut Event, step: &OpenStep, error: &AppError, time: TxClock) -> EventOutcome {
+    let mut response = Object::new().with("error", &event.error);
+    if let AppError::Refused { status, .. } = error {
+        response = response.with("status", status);
+    }
+    event.flow.steps.push(Step { name: step.name.clone(), time, response: response.end(), has_failed: true });
+    let unpinned = event.flow.version.replace(step.version.clone());
+    if let Err(error) = check_size(event) {
+        event.flow.steps.pop();
+        event.flow.version = unpinned;
+        return EventOutcome::DeadLetter(error);
+    }
+    event.advance();
+    EventOutcome::Requeue
+}
+
+/// The outcome of an event that is not retried.
+fn final_outcome(event: &Event, name: &str, error: &AppError, step: Option<&OpenStep>) -> EventOutcome {
+    let place = event.place.as_ref().filter(|place| place.has_caller);
+    let is_first = place.map(|place| place.path.len() == 1 && !event.flow.has_effects);
+    // The version is recorded before the first request, but a step in an external worker can have
+    // effects that the peer does not see.
+    let has_begun = event.flow.version.is_some() || step.is_some_and(|it| it.version.code.is_none());
+    EventOutcome::Complete(Err(match (error, is_first) {
+        (AppError::Refused { .. }, Some(true)) => error.clone(),
+        (AppError::Refused { status, detail, .. }, Some(false)) => {
+            AppError::RunFailed(format!("{name} rejected the event with status {status}: {detail}"))
+        }
+        (AppError::Failed(_), Some(true)) if event.sender.is_synchronous && !has_begun => error.clone(),
+        _ => return EventOutcome::DeadLetter(error.clone()),
+    }))
+}

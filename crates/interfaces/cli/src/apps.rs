@@ -1,6 +1,8 @@
 //! `skein app`: deploys apps, and manages their versions and events.
 
 mod follow;
+mod runs;
+mod secrets;
 mod top;
 
 use crate::admin::{connection, parse, request};
@@ -30,6 +32,9 @@ pub async fn run(AppArgs { admin, verb }: AppArgs) -> Result<Exit, CliError> {
         AppVerb::Rollback { app, to, json } => roll_back(admin, app, *to, *json).await,
         AppVerb::Pause { app } => switch(admin, app, "pause").await,
         AppVerb::Resume { app } => switch(admin, app, "resume").await,
+        AppVerb::Events(args) => runs::events(admin, args).await,
+        AppVerb::Runs(args) => runs::runs(admin, args).await,
+        AppVerb::Secret(verb) => secrets::run(admin, verb).await,
         AppVerb::Dead(args) => dead(admin, args).await,
         AppVerb::Replay(args) => replay(admin, args).await,
         AppVerb::Remove { app, yes } => remove(admin, app, *yes).await,
@@ -97,7 +102,8 @@ fn report(app: &AppInfo, json: bool) {
 }
 
 async fn switch(admin: &mut AppAdmin, app: &str, verb: &str) -> Result<Exit, CliError> {
-    admin.request(&format!("cannot {verb} app {app}"), call(Method::POST, app, &format!("/{verb}"))).await?;
+    let what = format!("cannot {verb} app {app}");
+    secrets::warn_of_missing_values(&admin.ask(&what, call(Method::POST, app, &format!("/{verb}"))).await?);
     output::out(format_args!("{app}: {verb}d"));
     Ok(Exit::Done)
 }
@@ -188,9 +194,10 @@ async fn list_dead(admin: &mut AppAdmin, app: &str, json: bool) -> Result<Exit, 
     Ok(Exit::Done)
 }
 
-fn dead_entry(DeadEvent { id, handler, key, time, error }: &DeadEvent) -> String {
+fn dead_entry(DeadEvent { id, handler, key, time, error, steps, .. }: &DeadEvent) -> String {
+    let steps = runs::step_lines(steps);
     let key = key.as_ref().map(|key| format!("  key {key:?}")).unwrap_or_default();
-    harmless(&format!("{}  {handler}{key}\nID {id}\n{error}", date_and_time(*time)), "    ")
+    harmless(&format!("{}  {handler}{key}\nID {id}{steps}\n{error}", date_and_time(*time)), "    ")
 }
 
 async fn replay(admin: &mut AppAdmin, args: &ReplayArgs) -> Result<Exit, CliError> {
@@ -243,6 +250,8 @@ mod tests {
             handler: "ship".into(),
             key: Some("a\nb".into()),
             time: 0,
+            run: None,
+            steps: Vec::new(),
             error: "\x1b[2J\u{9b}no\r\nat ship\n".into(),
         };
         assert_eq!(

@@ -12,7 +12,7 @@ pub mod security;
 pub mod table;
 pub mod tools;
 
-pub use apps::{AppArgs, AppFileArgs, AppVerb, DeadArgs, ReplayArgs};
+pub use apps::{AppArgs, AppFileArgs, AppVerb, DeadArgs, EventsArgs, ReplayArgs, RunsArgs, SecretVerb};
 pub use atlas::{AtlasArgs, AtlasVerb, BalanceArgs, Wanted};
 pub use bulk::{ExportArgs, ImportArgs};
 pub use geo::{GeoArgs, GeoFileArgs, GeoVerb, TakeOverArgs};

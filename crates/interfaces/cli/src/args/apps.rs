@@ -67,6 +67,31 @@ An event becomes a dead letter when its last attempt fails. The list shows up to
 letters per handler, but `all` also applies to those not shown. Retries use the app's active
 version.";
 
+const EVENTS_HELP: &str = "\
+Examples:
+  skein app events shop
+  skein app events shop --handler ship --retry all
+
+The list includes events that are queued, running, sleeping or waiting for a retry. It shows the
+last error of each event, and the finished steps of each workflow.";
+
+const RUNS_HELP: &str = "\
+Examples:
+  skein app runs shop --since '10m ago'
+  skein app runs shop 5f0c7a3e9b1d4c628e07a1b2c3d4e5f6
+
+A run is a call or event together with the events that it emits. Runs are kept for nine days.
+Workflow calls, queued calls, calls that emit events and calls with a Transaction-ID are recorded.
+For triggers and schedules, see `skein app events`.";
+
+const SECRET_HELP: &str = "\
+Examples:
+  skein app secret set shop PAYMENT_KEY < payment.key
+  skein app secret list shop
+
+A handler reads a secret with db.secret(NAME) or flow.secret(NAME). No command prints a secret's
+value. Backups do not contain the values, so set them again after a restore.";
+
 const REPLAY_HELP: &str = "\
 Examples:
   skein app replay shop ship
@@ -153,6 +178,15 @@ pub enum AppVerb {
         /// The app's name
         app: String,
     },
+    /// List, retry or cancel events that have not finished
+    #[command(after_help = EVENTS_HELP)]
+    Events(EventsArgs),
+    /// List runs, or inspect, retry or cancel one run
+    #[command(after_help = RUNS_HELP)]
+    Runs(RunsArgs),
+    /// Manage an app's secrets, such as API keys
+    #[command(subcommand, after_help = SECRET_HELP)]
+    Secret(SecretVerb),
     /// List, retry or delete events that have failed permanently
     #[command(name = "dead-letters", alias = "dead", after_help = DEAD_HELP)]
     Dead(DeadArgs),
@@ -209,4 +243,79 @@ pub struct ReplayArgs {
     /// Table to replay, if the handler is triggered by several tables
     #[arg(long)]
     pub table: Option<String>,
+}
+
+/// Arguments of `skein app events`.
+#[derive(Debug, Args)]
+pub struct EventsArgs {
+    /// The app's name
+    pub app: String,
+    /// Select only this handler's events
+    #[arg(long)]
+    pub handler: Option<String>,
+    /// Retry this event now, or all events whose last attempt failed
+    #[arg(long, value_name = "ID|all", conflicts_with = "cancel")]
+    pub retry: Option<String>,
+    /// Delete this event. Its finished steps are not undone
+    #[arg(long, value_name = "ID")]
+    pub cancel: Option<String>,
+    /// The maximum number of events to list
+    #[arg(long, value_name = "N", default_value_t = 100, conflicts_with_all = ["retry", "cancel"])]
+    pub limit: usize,
+    /// Print the events as JSON
+    #[arg(long)]
+    pub json: bool,
+}
+
+/// Arguments of `skein app runs`.
+#[derive(Debug, Args)]
+pub struct RunsArgs {
+    /// The app's name
+    pub app: String,
+    /// Show this run with its steps, waiting events and dead letters
+    pub run: Option<String>,
+    /// List the runs that were due after this timestamp, oldest first
+    #[arg(long, value_name = "TIMESTAMP", value_parser = parse_time, default_value = "1h ago", conflicts_with = "run")]
+    pub since: TxClock,
+    /// Retry the run's failing events and dead letters now
+    #[arg(long, requires = "run", conflicts_with_all = ["cancel", "json", "limit", "since"])]
+    pub retry: bool,
+    /// Cancel the run. Its finished steps are not undone
+    #[arg(long, requires = "run", conflicts_with_all = ["json", "limit", "since"])]
+    pub cancel: bool,
+    /// The maximum number of runs, or of one run's events, to list
+    #[arg(long, value_name = "N", default_value_t = 100)]
+    pub limit: usize,
+    /// Print JSON
+    #[arg(long)]
+    pub json: bool,
+}
+
+/// The subcommands of `skein app secret`.
+#[derive(Debug, Subcommand)]
+pub enum SecretVerb {
+    /// Set a secret to the text on standard input, without its final line break
+    #[command(after_help = "Example:\n  skein app secret set shop PAYMENT_KEY < payment.key")]
+    Set {
+        /// The app's name
+        app: String,
+        /// The secret's name: letters, digits, _ and -
+        name: String,
+    },
+    /// List the names of an app's secrets
+    List {
+        /// The app's name
+        app: String,
+        /// Print JSON
+        #[arg(long)]
+        json: bool,
+    },
+    /// Remove a secret
+    #[command(after_help = "Example:\n  skein app secret remove shop PAYMENT_KEY")]
+    Remove {
+        /// The app's name
+        app: String,
+        /// The secret's name
+        name: String,
+    },
 }

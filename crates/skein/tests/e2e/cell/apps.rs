@@ -4,8 +4,11 @@ mod deployments;
 mod examples;
 mod faults;
 mod hostile;
+mod queries;
 mod rights;
+mod secrets;
 mod waiting;
+mod workflows;
 
 use crate::support::peers::{Ground, Peer};
 use crate::support::shared::{problem, problem_saying, written};

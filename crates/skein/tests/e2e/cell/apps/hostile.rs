@@ -5,7 +5,7 @@ use skein_testkit::assert_latency;
 use std::time::Instant;
 
 const EVIL: &str = "export const limits = { runEvents: 200, cpuMillis: 300 }
-    export const allow = { fetch: ['localhost:ADMIN_PORT'] }
+    export const allow = { fetch: ['127.1:ADMIN_PORT'] }
     export function spin() { while (true) try { while (true) {} } catch {} }
     export function grow() { for (const all = []; ; ) all.push('x'.repeat(1e6) + all.length) }
     export function dive() { return dive() + 1 }
@@ -35,8 +35,8 @@ fn endless_code_and_endless_events_stop_at_their_limits() {
     for (url, says) in [
         (format!("https://127.0.0.1:{port}/"), "allow.fetch"),
         ("https://169.254.169.254/".to_owned(), "allow.fetch"),
-        (format!("https://localhost:{port}/"), "not public"),
-        (format!("http://localhost:{port}/"), "https://"),
+        (format!("https://127.1:{port}/"), "not public"),
+        (format!("http://127.1:{port}/"), "https://"),
     ] {
         let response = ok(post(&peer, "/evil@reach", json!(url)));
         assert!(response.as_str().unwrap().contains(says), "{url}: {response}");

@@ -22,6 +22,16 @@ export function twice(_, db) {
 export function fan(n, db) {
   for (let at = 0; at < n; at++) db.emit("echo", at, at % 2 ? { key: `k${at}` } : {})
 }
+export function who(_, db) {
+  return db.caller ?? null
+}
+export async function whoCalls(_, flow) {
+  await flow.sleep("1ms")
+  return [flow.caller, await flow.call("who")]
+}
+export function find(_, db) {
+  return db.query("t", "any", { is: 1 })
+}
 export function echo(data) {
   return data
 }

@@ -24,6 +24,9 @@ fn an_app_has_its_own_rights_and_callers_need_only_call() {
     user("lab", "get t; write t/\"a\"");
     assert_eq!(ok(call(&ann, "POST", "/lab@add/a1")), 1);
     problem_saying(&call(&ann, "POST", "/lab@add/b1"), 500, "app-failed", "needs the permission \"write\"");
+    assert_eq!(ok(call(&bob, "GET", "/lab@who")), "bob");
+    assert_eq!(ok(call(&ann, "POST", "/lab@whoCalls")), json!(["ann", "lab"]));
+    problem_saying(&call(&ann, "GET", "/lab@find"), 500, "app-failed", "needs the permission \"read\"");
     problem(&call(&q, "POST", "/lab@add/a1"), 403, "forbidden");
     problem_saying(&call(&ann, "POST", "/lab@hear"), 403, "app-refused", "by a table or a schedule");
     let run = call(&ann, "POST", "/lab@add/a1?in=1h").said("location").to_owned();

@@ -1,0 +1,138 @@
+//! Failures in workflows, and the commands that inspect, retry and cancel them.
+
+use super::*;
+
+fn app(peer: &Peer, words: &[&str]) -> Value {
+    serde_json::from_str(&peer.command(&[&["app"], words, &["--json"]].concat())).unwrap()
+}
+
+fn run_of(reply: &Reply) -> String {
+    reply.said("location").rsplit('=').next().unwrap().to_owned()
+}
+
+#[test]
+fn a_bug_reaches_the_caller_with_its_stack_and_is_not_retried() {
+    let ground = Ground::new();
+    let peer = solo(&ground, &["t"]);
+    let code = "function helper(it) { return it.missing.field }
+        export async function habit(_, db) { return await db.get('t', 'a') }
+        export async function plain(it) { helper(it) }
+        export async function inStep(it, flow) { await flow.step('s', () => helper(it)) }
+        export async function noTable(_, flow) { await flow.transaction(db => db.put('none', 'a', 1)) }
+        export async function outer(it, flow) { await flow.call('plain', it) }
+        export async function unlisted(_, flow) { await flow.step('s', () => flow.fetch('http://127.0.0.1:9/')) }
+        export async function late(it, flow) {
+          await flow.transaction(db => db.create('t', 'once', 1))
+          await flow.transaction('second', db => db.put('t', 'done', helper(it)))
+        }";
+    upload(&peer, "a", code);
+    for (handler, kind, says) in [
+        ("habit", "app-failed", "flow.transaction"),
+        ("plain", "app-failed", "at plain (a.js:3:"),
+        ("inStep", "app-failed", "at helper (a.js:1:"),
+        ("noTable", "app-failed", "no table"),
+        ("outer", "run-failed", "TypeError"),
+        ("unlisted", "run-failed", "allow.fetch"),
+    ] {
+        problem_saying(&post(&peer, &format!("/a@{handler}"), json!({})), 500, kind, says);
+    }
+    let late = post(&peer, "/a@late", json!({}));
+    problem_saying(&late, 500, "run-failed", "at helper (a.js:1:");
+    assert_eq!(app(&peer, &["dead-letters", "a"]).as_array().unwrap().len(), 3);
+    upload(&peer, "a", &code.replace("it.missing.field", "7"));
+    peer.command(&["app", "runs", "a", &run_of(&late), "--retry"]);
+    becomes(&peer, "/t/done", json!(7));
+}
+
+const SAGA: &str = "
+    const add = (db, key) => db.put('t', key, (db.get('t', key) ?? 0) + 1)
+    const pay = ({ retry, status }, flow) => flow.transaction('pay', db => {
+      add(db, 'paid')
+      if (status) throw refuse(status, 'declined')
+      if (!db.get('t', 'up')) throw new Error('the bank is down')
+    }, retry)
+    export async function bare(order, flow) { await pay(order, flow) }
+    export async function order(order, flow) {
+      await flow.step('reserve', () => 42)
+      try { await pay(order, flow) } catch (error) {
+        await flow.transaction('release', db => add(db, 'released'))
+        if (order.rethrows) throw error
+        return error.status ?? error.name
+      }
+      await flow.sleep('1h')
+    }";
+
+#[test]
+fn a_saga_compensates_once_and_a_retry_never_repeats_a_compensated_step() {
+    let ground = Ground::new();
+    let peer = solo(&ground, &["t"]);
+    upload(&peer, "a", SAGA);
+    let retry = json!({"attempts": 3, "delay": "1ms"});
+    let caught = post(&peer, "/a@order", json!({"retry": retry}));
+    assert_eq!(ok(caught), "StepFailed");
+    assert_eq!(peer.command(&["app", "log", "a"]).matches("the bank is down").count(), 3);
+    assert_eq!(ok(post(&peer, "/a@order", json!({"status": 402}))), 402);
+    problem_saying(&post(&peer, "/a@bare", json!({"status": 402})), 402, "app-refused", "declined");
+    for handler in ["/a@order", "/a@bare"] {
+        let reply = post(&peer, handler, json!({"retry": retry, "rethrows": true}));
+        problem_saying(&reply, 500, "run-failed", "the bank is down");
+    }
+    assert_eq!((peer.get("/t/paid").status, ok(peer.get("/t/released"))), (404, json!(3)));
+
+    let runs = app(&peer, &["runs", "a"]);
+    let states = Value::from_iter(runs.as_array().unwrap().iter().map(|run| run["state"].clone()));
+    assert_eq!(states, json!(["succeeded", "succeeded", "rejected", "failed", "failed"]));
+    let shown = peer.command(&["app", "runs", "a", runs[0]["id"].as_str().unwrap()]);
+    for line in [r#""reserve" returned 42"#, r#""pay" failed: "#, r#""release""#] {
+        assert!(shown.contains(line), "{shown}");
+    }
+
+    peer.put("/t/up", "true");
+    peer.command(&["app", "dead-letters", "a", "--retry", "all"]);
+    within(|| (app(&peer, &["events", "a"]) == json!([])).then_some(()));
+    assert_eq!([ok(peer.get("/t/paid")), ok(peer.get("/t/released"))], [1, 3]);
+    assert_eq!(app(&peer, &["dead-letters", "a"])[0]["handler"], "order");
+}
+
+#[test]
+fn waiting_events_can_be_retried_and_cancelled_through_any_peer() {
+    let ground = Ground::new();
+    let peers = ground.cell_of_three(&[]);
+    create(&peers[0], &["t"]);
+    upload(&peers[0], "a", SAGA);
+    let order = r#"{"retry":{"delay":"1h"}}"#;
+    let send = |wait| peers[0].ask("POST", "/a@order/k", &[("Prefer", wait), ("Transaction-ID", "1")], order);
+    let first = within(|| Some(send("wait=1")).filter(|it| it.text().contains("the bank is down")));
+    problem_saying(&first, 504, "outcome-unknown", "attempt 1 of a@order failed in step");
+    let second = run_of(&peers[0].ask("POST", "/a@order/k", ASYNC, order));
+    let events = || app(&peers[1], &["events", "a"]);
+    let [blocker, blocked] = [0, 1].map(|at| events()[at]["id"].as_str().unwrap().to_owned());
+
+    peers[1].command(&["app", "events", "a", "--cancel", &blocker]);
+    problem_saying(&send("wait=30"), 500, "run-failed", "cancelled");
+    within(|| (events()[0]["attempts"] == 1).then_some(()));
+    peers[0].put("/t/up", "true");
+    peers[2].command(&["app", "events", "a", "--retry", &blocked]);
+    within(|| (events()[0]["steps"][2]["name"] == "a sleep").then_some(()));
+    assert_eq!(app(&peers[2], &["runs", "a", &second])["waiting"][0]["id"], blocked);
+
+    peers[2].command(&["app", "runs", "a", &second, "--cancel"]);
+    assert_eq!((events(), ok(peers[0].get("/t/paid"))), (json!([]), json!(1)));
+    assert_eq!(app(&peers[0], &["runs", "a", &second])["state"], "cancelled");
+    within(|| (ok(peers[0].get("/a@"))["handlers"]["order"]["waiting"] == 0).then_some(()));
+    problem(&admin(&peers[0], "DELETE", "/admin/apps/a/events", ""), 400, "bad-request");
+}
+
+#[test]
+fn the_pages_of_a_long_list_have_each_event_once() {
+    let ground = Ground::new();
+    let peer = solo(&ground, &[]);
+    let code = "export function a() {}; export function z() {}
+        export function fill(_, db) { for (let n = 0; n < 1300; n++) db.emit(n < 1100 ? 'a' : 'z', n, { in: '1d' }) }";
+    upload(&peer, "q", code);
+    assert_eq!(post(&peer, "/q@fill", json!(0)).status, 204);
+    let events = app(&peer, &["events", "q", "--limit", "5000"]);
+    let events = events.as_array().unwrap();
+    let ids = std::collections::BTreeSet::from_iter(events.iter().map(|it| it["id"].as_str()));
+    assert_eq!((events.len(), ids.len()), (1300, 1300));
+}

@@ -18,7 +18,6 @@ pub mod load;
 pub mod metrics;
 pub mod operating;
 pub mod peer_names;
-pub mod ports;
 pub mod recovery;
 pub mod status;
 pub mod tables;

@@ -35,6 +35,7 @@ pub mod number;
 pub mod origin;
 pub mod patch;
 pub mod planted;
+pub mod ports;
 pub mod probe;
 pub mod row;
 pub mod schedule;

@@ -26,9 +26,9 @@ use http::header::{ACCESS_CONTROL_REQUEST_METHOD, ALLOW, CONNECTION, EXPECT, Hea
 use http::request::Parts;
 use http::{Request, Response, StatusCode};
 use http_body::Body as _;
-use skein_api::ports::{self, PortRole, Ports};
 use skein_cell::{MemoryBudget, PhaseTimes};
 use skein_model::access::Principal;
+use skein_model::ports::{self, PortRole, Ports};
 use std::hash::{BuildHasher as _, RandomState};
 use std::pin::{Pin, pin};
 use std::sync::{Arc, LazyLock};

@@ -7,8 +7,8 @@
 
 use super::{CONNECT_TIMEOUT, Call, ClientError, Connection, RESPONSE_TIMEOUT, Target};
 use http::Method;
-use skein_api::ports::{self, PortRole, Ports};
 use skein_client::Address;
+use skein_model::ports::{self, PortRole, Ports};
 use std::error::Error as _;
 use std::time::Duration;
 
@@ -46,13 +46,11 @@ impl Target {
         if ports.role == wanted {
             return Ok(());
         }
-        let mut candidates = vec![ports.advertised, ports.other];
-        candidates.dedup();
         let mut failures = Vec::new();
-        for port in candidates {
+        for port in ports.candidates() {
             let address = with_port(&self.address, port);
             match probe(&address, CONNECT_TIMEOUT).await {
-                Ok(Some(found)) if found.role == wanted && found.instance == ports.instance => {
+                Ok(Some(found)) if ports.is_paired_with(found) => {
                     self.address = address;
                     return Ok(());
                 }

@@ -56,6 +56,18 @@ impl Ports {
             instance: field("instance=")?.parse().ok()?,
         })
     }
+
+    /// The numbers at which to look for the other port, in order of preference.
+    pub fn candidates(self) -> Vec<u16> {
+        let mut candidates = vec![self.advertised, self.other];
+        candidates.dedup();
+        candidates
+    }
+
+    /// Whether `found` came from the other port of the same server process.
+    pub fn is_paired_with(self, found: Ports) -> bool {
+        found.role != self.role && found.instance == self.instance
+    }
 }
 
 impl fmt::Display for Ports {

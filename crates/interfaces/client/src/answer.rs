@@ -105,6 +105,22 @@ impl HttpResponse {
         }
     }
 
+    /// Classifies the response to an app call, whose handler may choose any 4xx status.
+    pub(crate) fn app_verdict(&self) -> Verdict {
+        if self.status < 400 {
+            return self.verdict();
+        }
+        match self.refused().kind.as_str() {
+            "" | "outcome-unknown" => self.verdict(),
+            "app-refused" | "run-failed" => Verdict::Settled,
+            // An error with a `Location` is the recorded result of the run.
+            _ if self.header("location").is_some() => Verdict::Settled,
+            // This failure is not recorded, so an earlier attempt may still succeed.
+            "app-failed" => Verdict::Final,
+            _ => self.verdict(),
+        }
+    }
+
     /// Classifies the response.
     pub(crate) fn verdict(&self) -> Verdict {
         let pause = || {

@@ -93,7 +93,7 @@ impl Client {
     /// before the deadline. [`Error::Refused`] with status 401 if the peers still reject the
     /// credentials at the deadline.
     pub async fn connect(config: Config) -> Result<Client, Error> {
-        let (config, is_tls) = config.check()?;
+        let (mut config, is_tls) = config.check()?;
         let begun = Instant::now();
         let remembered = match &config.topology_file {
             None => None,
@@ -108,6 +108,7 @@ impl Client {
         // Ignore a topology file that belongs to a different cell.
         let remembered = remembered.filter(|it| config.cell.is_none_or(|cell| cell == it.topology.cell));
         let is_tls = is_tls.or(remembered.as_ref().map(|it| it.is_tls)).unwrap_or(config.ca.is_some());
+        config.check_admin_url(is_tls)?;
         let connector = Connector::new(is_tls, config.ca.as_deref())
             .map_err(|why| Error::Invalid { what: "ca", why: why.to_string() })?;
         let remembered = remembered.map(|it| it.topology);
@@ -405,7 +406,7 @@ pub(crate) fn jitter(pause: Duration) -> Duration {
     pause.mul_f64(rng)
 }
 
-fn random<const N: usize>() -> Result<[u8; N], Error> {
+pub(crate) fn random<const N: usize>() -> Result<[u8; N], Error> {
     let mut bytes = [0; N];
     getrandom::fill(&mut bytes).map_err(|why| Error::Invalid {
         what: "randomness",

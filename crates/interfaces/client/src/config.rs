@@ -55,6 +55,10 @@ pub struct Config {
     /// One reachable peer is enough. May be empty if `topology_file` names a file from an earlier
     /// run. With `https`, the connections to all peers use TLS.
     pub contacts: Vec<String>,
+    /// The address of an admin port, for creating and dropping tables and indexes. By default, the
+    /// client asks a peer for its admin port, which may be impossible behind a proxy. The scheme
+    /// must be the same as that of the contacts.
+    pub admin_url: Option<String>,
     /// The path to a PEM file containing the CA that signed the peers' certificates. Defaults to
     /// the system trust store.
     pub ca: Option<PathBuf>,
@@ -91,6 +95,7 @@ impl Config {
     pub fn new<S: Into<String>>(contacts: impl IntoIterator<Item = S>) -> Config {
         Config {
             contacts: contacts.into_iter().map(Into::into).collect(),
+            admin_url: None,
             ca: None,
             cell: None,
             token: None,
@@ -158,6 +163,19 @@ impl Config {
         // Stay within the capacity of the request semaphore.
         self.requests_max = self.requests_max.min(1 << 20);
         Ok((self, is_tls))
+    }
+
+    /// Validates `admin_url` and normalises it to `host:port`.
+    pub(crate) fn check_admin_url(&mut self, is_tls: bool) -> Result<(), Error> {
+        let Some(url) = &mut self.admin_url else { return Ok(()) };
+        let Some(address) = Address::parse(url).filter(|it| it.is_tls == is_tls) else {
+            let example = Address { host_port: "localhost:9990".to_owned(), is_tls };
+            let why =
+                format!("expected an address with the peers' scheme, such as {example}, but got {url:?}");
+            return Err(Error::Invalid { what: "admin_url", why });
+        };
+        *url = address.host_port;
+        Ok(())
     }
 }
 

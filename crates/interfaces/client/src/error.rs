@@ -61,7 +61,7 @@ pub enum Error {
     },
     /// The outcome of a write is unknown: it may have been applied, or may be applied later. To
     /// determine the outcome, call [`crate::Client::tx_status`] or retry the write with the same
-    /// ID.
+    /// ID. For an app call, only a retry with [`crate::CallOptions::id`] determines the outcome.
     #[error("the outcome of transaction {id}{} is unknown after {waited:?}; last error: {last}", place(.cell))]
     Unknown {
         /// For a [`crate::GroupClient`], the name of the only cell that can determine the outcome.
@@ -108,6 +108,60 @@ pub enum Error {
         /// The number of attempts.
         tries: u32,
     },
+    /// An app's handler rejected the call, or violated a unique index. Nothing was written.
+    #[error("the app rejected the call with status {status}: {detail}")]
+    AppRefused {
+        /// The status that the handler chose, from 400 to 499.
+        status: u16,
+        /// The handler's explanation.
+        detail: String,
+        /// The unique index that was violated, if any.
+        index: Option<String>,
+    },
+    /// An app's handler failed. If the kind is `app-failed`, nothing was written. If it is
+    /// `run-failed`, the run's earlier writes remain committed.
+    #[error("the app failed: {}", .0.detail)]
+    AppFailed(Refused),
+    /// The table or index already exists with a different setting. Nothing was changed.
+    #[error("table {table} was not changed: `{setting}` is {}, but {wanted} was requested", .found.as_deref().unwrap_or("not set"))]
+    SchemaMismatch {
+        /// The table's name.
+        table: String,
+        /// The first setting that differs, such as `expire`, `index city` or `unique email`.
+        setting: String,
+        /// The setting's current value.
+        found: Option<String>,
+        /// The requested value.
+        wanted: String,
+    },
+    /// A schema change may have been applied, or may be applied later.
+    #[error("the outcome of the schema change is unknown, so check `skein table list`; last error: {last}")]
+    SchemaUnknown {
+        /// The error from the last attempt.
+        last: String,
+    },
+    /// The index exists, but cannot be queried yet. The cell keeps trying to build it.
+    #[error("index {index} {state}; call `create_index` to wait again, or `drop_index`")]
+    IndexNotReady {
+        /// The index's name.
+        index: String,
+        /// A description of the build's state.
+        state: String,
+        /// Whether rows, such as duplicates, must be changed before the build can finish.
+        blocked: bool,
+    },
+    /// The lock had another holder until the timeout.
+    #[error("lock {key:?} has another holder; try again later")]
+    LockTimeout {
+        /// The lock's key.
+        key: String,
+    },
+    /// The lock has expired, or another client has changed its row. Nothing was written.
+    #[error("lock {key:?} is no longer held; stop the work that it protects")]
+    LockLost {
+        /// The lock's key.
+        key: String,
+    },
     /// All peers that responded belong to another cell. The client sent them only topology
     /// requests.
     #[error("{address} belongs to cell {found}, but this client belongs to cell {wanted}")]
@@ -141,7 +195,10 @@ impl Error {
     /// Whether a write that failed with this error may have been applied.
     pub fn certainty(&self) -> WriteCertainty {
         match self {
-            Error::Unknown { .. } => WriteCertainty::Unknown,
+            Error::Unknown { .. } | Error::SchemaUnknown { .. } | Error::IndexNotReady { .. } => {
+                WriteCertainty::Unknown
+            }
+            Error::AppFailed(failure) if failure.kind == "run-failed" => WriteCertainty::Unknown,
             Error::Invalid { .. }
             | Error::Unavailable { .. }
             | Error::Stale { .. }
@@ -151,6 +208,11 @@ impl Error {
             | Error::HistoryGone(_)
             | Error::Refused(_)
             | Error::Contention { .. }
+            | Error::AppRefused { .. }
+            | Error::AppFailed(_)
+            | Error::SchemaMismatch { .. }
+            | Error::LockTimeout { .. }
+            | Error::LockLost { .. }
             | Error::WrongCell { .. }
             | Error::Unusable { .. }
             | Error::Decode { .. } => WriteCertainty::NotDone,

@@ -54,6 +54,7 @@ impl Client {
         let first = first.header("transaction-id", &id).header("upload-complete", "?0");
         let ask = async |call, write: Option<&TxId>| {
             let request = RoutedRequest {
+                is_app_call: false,
                 write: write.cloned(),
                 ..RoutedRequest::question(call, scope, self.deadline())
             };

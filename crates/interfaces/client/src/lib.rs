@@ -10,8 +10,8 @@
 //! **Retries are idempotent.** The client retries reads freely. Every write carries a transaction
 //! ID. If the response is lost, the client resends the write with the same ID, and it takes effect
 //! once. If the deadline passes first, the error is [`Error::Unknown`] and contains the ID. Every
-//! other write error means that the write did not happen; [`Error::certainty`] distinguishes the
-//! two cases.
+//! other error from a row write means that the write did not happen. [`Error::certainty`]
+//! distinguishes the two cases, also for app calls and schema changes.
 //!
 //! **Transactions** ([`Client::transaction`]) read from a snapshot, and commit only if none of the
 //! rows they read has changed; otherwise they are retried. **Scans** ([`Client::scan`]) stream a
@@ -23,6 +23,10 @@
 //! **Queries** ([`Client::query`]) look up rows by secondary index. **Large values** are streamed
 //! with [`Client::upload`] and [`Client::download`].
 //!
+//! **Tables and indexes** are created with [`Client::create_table`] and [`Client::create_index`].
+//! **Apps** are called with [`Client::call`]. **Locks** ([`Client::lock`]) expire unless they are
+//! renewed, and carry a fencing token.
+//!
 //! **Replication groups** are accessed through a [`GroupClient`], which fails over between cells.
 //!
 //! ```no_run
@@ -31,10 +35,12 @@
 //!
 //! Read in this order: `client`, `routed_request` (routing and retries), `pool`, `shared` and
 //! `socket` (connections), `topology`, `rows`, `batch`, `transaction`, `cache`, `scan`, `watch`,
-//! `query`, `large`, `group`.
+//! `query`, `large`, `apps`, `lock`, `admin`, `schema`, `group`.
 #![forbid(unsafe_code)]
 
+mod admin;
 mod answer;
+mod apps;
 mod batch;
 mod cache;
 mod client;
@@ -43,11 +49,13 @@ mod copies;
 mod error;
 mod group;
 mod large;
+mod lock;
 mod pool;
 mod query;
 mod routed_request;
 mod rows;
 mod scan;
+mod schema;
 mod shared;
 mod socket;
 mod topology;
@@ -55,6 +63,7 @@ mod topology_file;
 mod transaction;
 mod watch;
 
+pub use apps::{AppReply, CallOptions};
 pub use batch::Batch;
 pub use client::Client;
 pub use config::{Config, Token};
@@ -62,9 +71,11 @@ pub use copies::{Copies, CopyReport, CopyStatus};
 pub use error::{Error, Refused, WriteCertainty};
 pub use group::{CellRow, CellWrite, GroupClient, GroupConfig, Latest};
 pub use large::{Download, UploadOptions};
+pub use lock::Lock;
 pub use query::{Query, QueryRows};
 pub use rows::{Row, Table, Written, json, typed};
 pub use scan::{Scan, ScanOptions, ScannedRow};
+pub use schema::{Index, TableOptions};
 pub use shared::{Gone, SharedConnection};
 pub use skein_model::{CellId, ContentType, HostId, Origin, Patch, Pick, TableId, Ttl, TxClock, TxId, Value};
 pub use socket::{Address, Connector, Socket, host_of, http1};

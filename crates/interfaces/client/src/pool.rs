@@ -19,6 +19,7 @@ use hyper::body::Incoming;
 use hyper::client::conn::http1::SendRequest;
 use skein_model::frames::{OWN_CONNECTION, REQUEST_BYTES_MAX};
 use skein_model::limits::VALUE_BYTES_MAX;
+use skein_model::ports::{self, Ports};
 use skein_model::{Backoff, CellId, locked};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -460,6 +461,22 @@ impl Pool {
             }
         }
         Ok(opened)
+    }
+
+    /// Asks a server about its ports. The token is not sent, because the server may be unrelated.
+    pub(crate) async fn ports(&self, address: &str, until: Instant) -> Result<Ports, String> {
+        let ask = async {
+            let request = Request::options(ports::PATH).header(HOST, address).body(Full::default())?;
+            let mut sender = timeout(self.connect, connect(&self.connector, address)).await??;
+            let response = sender.send_request(request).await?;
+            let ports = response.headers().get(ports::HEADER).and_then(|it| Ports::parse(it.to_str().ok()?));
+            Ok::<_, Box<dyn std::error::Error + Send + Sync>>(ports)
+        };
+        match timeout_at(until, ask).await {
+            Ok(Ok(ports)) => ports.ok_or_else(|| format!("{address} does not report its ports")),
+            Ok(Err(why)) => Err(format!("{address} cannot be reached: {why}")),
+            Err(_) => Err(format!("{address} did not respond in time")),
+        }
     }
 
     fn request(&self, address: &str, call: &Call, id: &str) -> Result<Request<Full<Bytes>>, Fault> {

@@ -22,10 +22,8 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep_until, timeout_at};
 use tracing::Instrument as _;
 
-/// The initial backoff after all peers have failed. It doubles on each retry.
-const PAUSE_MIN: Duration = Duration::from_millis(20);
-/// The maximum backoff.
-const PAUSE_MAX: Duration = Duration::from_millis(500);
+/// The backoff after all peers have failed, and between polls.
+pub(crate) const BACKOFF: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_millis(500));
 
 /// The maximum combined length of the path and query string that a server accepts, in bytes.
 const PATH_BYTES_MAX: usize = 65_534;
@@ -40,6 +38,11 @@ pub(crate) fn check_path(path: &str) -> Result<(), Error> {
     Ok(())
 }
 
+/// Sleeps for the next delay of `backoff`, with jitter, but not beyond `deadline`.
+pub(crate) async fn back_off(backoff: &mut Backoff, deadline: Instant) {
+    sleep_until(deadline.min(Instant::now() + jitter(backoff.pause()))).await;
+}
+
 /// A request, with everything needed to retry it.
 #[derive(Debug)]
 pub(crate) struct RoutedRequest<'a> {
@@ -51,13 +54,15 @@ pub(crate) struct RoutedRequest<'a> {
     pub(crate) write: Option<TxId>,
     /// Whether the caller may already have sent the write under this ID.
     pub(crate) repeated: bool,
+    /// Whether the write is an app call, whose outcome `/tx-status` does not know.
+    pub(crate) is_app_call: bool,
     pub(crate) deadline: Instant,
 }
 
 impl<'a> RoutedRequest<'a> {
     /// Creates a read-only request.
     pub(crate) fn question(call: Call, scope: RowScope<'a>, deadline: Instant) -> RoutedRequest<'a> {
-        RoutedRequest { call, scope, write: None, repeated: false, deadline }
+        RoutedRequest { call, scope, write: None, repeated: false, is_app_call: false, deadline }
     }
 }
 
@@ -114,7 +119,7 @@ impl Inner {
             return Err(self.give_up(request, progress));
         };
         let number = self.next_number();
-        let mut backoff = Backoff::new(PAUSE_MIN, PAUSE_MAX);
+        let mut backoff = BACKOFF;
         loop {
             if request.deadline <= Instant::now() {
                 return Err(self.give_up(request, progress));
@@ -130,7 +135,7 @@ impl Inner {
                 let id = format!("{}-{number}-{}", self.name, progress.tried);
                 let until = request.deadline.min(Instant::now() + self.config.attempt);
                 let response = self.pool.fetch(&address, &request.call, &id, until).await;
-                match self.weigh(&address, response, &mut progress) {
+                match self.weigh(request, &address, response, &mut progress) {
                     Weighed::Done(response) => return Ok(response),
                     // The peer rejected the write, but an earlier attempt may have been applied.
                     Weighed::Final(response) if progress.ambiguous && request.write.is_some() => {
@@ -172,12 +177,18 @@ impl Inner {
         given: Option<&TxId>,
         deadline: Instant,
     ) -> Result<(Written, Bytes), Error> {
-        let mut backoff = Backoff::new(PAUSE_MIN, PAUSE_MAX);
+        let mut backoff = BACKOFF;
         loop {
             let id = given.map_or_else(|| draw_tx_id(scope), |id| Ok(id.clone()))?;
             let call = call.clone().header("transaction-id", &id);
-            let request =
-                RoutedRequest { call, scope, write: Some(id.clone()), repeated: given.is_some(), deadline };
+            let request = RoutedRequest {
+                call,
+                scope,
+                write: Some(id.clone()),
+                repeated: given.is_some(),
+                is_app_call: false,
+                deadline,
+            };
             let again = Instant::now() + jitter(backoff.pause());
             let response = self.run(&request).await?;
             match written(&response, id) {
@@ -191,6 +202,7 @@ impl Inner {
 
     fn weigh(
         &self,
+        request: &RoutedRequest<'_>,
         address: &str,
         response: Result<HttpResponse, Fault>,
         progress: &mut Progress,
@@ -198,7 +210,8 @@ impl Inner {
         match response {
             Ok(response) => {
                 self.saw(&response);
-                match response.verdict() {
+                let verdict = if request.is_app_call { response.app_verdict() } else { response.verdict() };
+                match verdict {
                     Verdict::Settled => Weighed::Done(response),
                     Verdict::Final => Weighed::Final(response),
                     Verdict::NotDone(pause) => {
@@ -237,6 +250,9 @@ impl Inner {
         progress: Progress,
     ) -> Result<HttpResponse, Error> {
         let Some(id) = &request.write else { return Ok(refusal) };
+        if request.is_app_call {
+            return Err(self.give_up(request, progress));
+        }
         // Restrict the query to this cell. A different cell would record the transaction as
         // aborted, even if it committed in this cell.
         let call = self.pool.in_cell(Call::new(Method::GET, "/tx-status").header("transaction-id", id));

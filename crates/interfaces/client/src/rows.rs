@@ -518,7 +518,7 @@ pub(crate) fn unusable(detail: &str) -> Error {
     Error::Unusable { detail: detail.to_owned() }
 }
 
-fn content_type(response: &HttpResponse) -> ContentType {
+pub(crate) fn content_type(response: &HttpResponse) -> ContentType {
     match response.header("content-type") {
         None | Some("application/json") => ContentType::Json,
         Some(other) => ContentType::Other(other.into()),

@@ -82,7 +82,8 @@ struct State {
     span: Option<(TxClock, TxClock)>,
     reads: BTreeMap<Name, Row>,
     writes: BTreeMap<Name, Kind>,
-    /// Set if a requested row's history is no longer retained at the snapshot timestamp.
+    /// Set if the snapshot is too old: a requested row's history is no longer retained, or a lock
+    /// was acquired later.
     overtaken: bool,
     /// Set if the transaction created and then deleted a row without first reading it.
     create_undone: bool,
@@ -233,7 +234,7 @@ impl Transaction {
             Ok(row) => Ok(self.run.note(name, row, Some(to))),
             Err(error) => {
                 if let Error::HistoryGone(_) = error {
-                    self.run.state().overtaken = true;
+                    self.invalidate();
                 }
                 Err(error)
             }
@@ -261,6 +262,11 @@ impl Transaction {
     /// read.
     pub fn snapshot(&self) -> Option<TxClock> {
         self.run.state().span.map(|(_, to)| to)
+    }
+
+    /// Marks the snapshot as too old, so that an error from the closure causes a retry.
+    pub(crate) fn invalidate(&self) {
+        self.run.state().overtaken = true;
     }
 
     fn write(&self, table: &Table, key: &[u8], kind: Kind) {

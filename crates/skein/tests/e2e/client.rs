@@ -1,6 +1,7 @@
 //! Tests the Rust client against real server processes, with leader failures, data moves and
 //! unreachable contact peers.
 
+mod features;
 mod tools;
 
 use crate::support::peers::{FIRST, Ground, Peer, SECOND, THIRD, settled, wait_for_atlas};

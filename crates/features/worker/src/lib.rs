@@ -11,6 +11,8 @@
 //! | `linux/host` | sends reports, and enforces the CPU time limit |
 //! | `linux/watchdog` | ends the process when an engine does not keep a limit |
 //! | `linux/script`, `linux/prelude.js` | run JavaScript |
+//! | `linux/globals` | provides `crypto`, `URL` and other web APIs to JavaScript |
+//! | `linux/stack` | formats stack traces, and applies source maps |
 //! | `linux/wasm` | runs WebAssembly |
 
 #![forbid(unsafe_code)]

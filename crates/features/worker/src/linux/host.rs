@@ -218,6 +218,11 @@ impl Host {
         self.end_badly(&mut self.outbox(), &format!(r#""error":{}"#, json!(shortened(error))));
     }
 
+    /// Ends the call with a programming error, which a retry will not cure.
+    pub fn fail_with_bug(&self, error: &str) {
+        self.end_badly(&mut self.outbox(), &format!(r#""error":{},"bug":true"#, json!(shortened(error))));
+    }
+
     /// Reports that the current call failed or that the code could not be loaded, then terminates
     /// the process.
     pub fn give_up(&self, error: &str) -> ! {

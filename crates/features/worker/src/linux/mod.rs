@@ -1,9 +1,11 @@
 //! The lifecycle of a worker process: enters the sandbox, receives its settings and code, and
 //! serves calls.
 
+mod globals;
 mod host;
 mod sandbox;
 mod script;
+mod stack;
 mod wasm;
 mod watchdog;
 

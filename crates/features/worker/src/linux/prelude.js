@@ -12,6 +12,7 @@ const handlers = new Map()
 let openDb // the only valid `db`
 let run // the running workflow
 let ahead = {} // responses that came with the call and are still valid
+const bugs = new WeakSet() // errors for requests that the host found invalid
 
 // ---- Values and keys
 
@@ -35,6 +36,17 @@ function json(value) {
 
 function optional(name, value) {
   return value == null ? "" : `,"${name}":${json(value)}`
+}
+
+/** Like `optional`, for an integer. JSON would turn NaN into null, which selects the default. */
+function optionalCount(name, value) {
+  if (value == null || (Number.isSafeInteger(value) && value >= 0)) return optional(name, value)
+  throw new TypeError(`${name} must be a non-negative integer, not ${show(value)}`)
+}
+
+function optionalOfType(type, name, value) {
+  if (value == null || typeof value === type) return optional(name, value)
+  throw new TypeError(`${name} must be a ${type}, not ${show(value)}`)
 }
 
 /** Rejects options other than the `known` ones, which would have no effect. */
@@ -74,6 +86,10 @@ function unpackKey(message) {
   return message.keyBase64 === undefined ? message.key : Uint8Array.fromBase64(message.keyBase64)
 }
 
+function unpackRows(response) {
+  return response.rows.map(it => ({ key: unpackKey(it), value: unpack(it) }))
+}
+
 function row(table, key) {
   return `"table":${quoted("a table", table)},${packKey(key)}`
 }
@@ -100,16 +116,35 @@ function log(...values) {
 // ---- Host requests
 
 /** Sends a request to the host. After `stop`, the worker ignores anything the script does. */
-function ask(members) {
+function send(members) {
   const response = native.ask(members)
   if (response === undefined) {
     if (run) run.stopped = true
     throw new Error("this attempt was aborted and will be retried")
   }
+  return response
+}
+
+/** Returns a successful response, or throws its error. */
+function succeeded(response, isBug) {
   if (response.error === undefined) return response
   const error = new Error(response.error)
   if (response.status !== undefined) error.status = response.status
+  if (isBug) bugs.add(error)
   throw error
+}
+
+/** Sends a request that fails only if it is invalid. */
+function ask(members) {
+  return succeeded(send(members), true)
+}
+
+function secret(name) {
+  return ask(`"secret":${quoted("the name of a secret", name)}`).value
+}
+
+function refusal(status, detail) {
+  return Object.assign(new Error(detail), { name: "Refusal", status })
 }
 
 /** Consumes a response that came with the call. */
@@ -120,8 +155,8 @@ function take(name) {
 }
 
 /** Sends a request to the host, then resets the workflow's CPU time budget. */
-function askBetweenSteps(members) {
-  const response = ask(members)
+function sendBetweenSteps(members) {
+  const response = send(members)
   native.startClock()
   return response
 }
@@ -130,7 +165,7 @@ function askBetweenSteps(members) {
 
 function check(db) {
   if (db === undefined || db !== openDb) {
-    throw new Error("db methods must be called as db.method(), before the transaction returns")
+    throw new TypeError("db methods must be called as db.method(), before the transaction returns")
   }
 }
 
@@ -156,6 +191,7 @@ class Db {
 
   constructor(call, step) {
     this.time = call.time
+    this.caller = call.caller
     this.key = this.#key = unpackKey(call)
     this.#seed = call.seed
     this.#step = step
@@ -191,8 +227,36 @@ class Db {
     let members = `"table":${quoted("a table", table)}`
     if (from != null) members += `,"from":${quoted("the start of a scan", from)}`
     if (to != null) members += `,"to":${quoted("the end of a scan", to)}`
-    members += optional("limit", limit) + optional("phantoms", options?.phantoms)
-    return ask(`"scan":{${members}}`).rows.map(it => ({ key: unpackKey(it), value: unpack(it) }))
+    members += optionalCount("limit", limit) + optional("phantoms", options?.phantoms)
+    return unpackRows(ask(`"scan":{${members}}`))
+  }
+
+  /** A missing value is an error, because ignoring it would return rows that do not match. */
+  query(table, index, options) {
+    check(this)
+    if (arguments.length < 3) options = {}
+    if (Object.prototype.toString.call(options) !== "[object Object]") {
+      throw new TypeError("the options of db.query must be an object such as {is: value}")
+    }
+    checkOptions(options, "is", "from", "to", "limit", "reverse", "phantoms")
+    let members = `"table":${quoted("a table", table)},"index":${quoted("an index", index)}`
+    for (const name of ["is", "from", "to"]) {
+      if (!(name in options)) continue
+      const value = options[name]
+      if (typeof value !== "string" && typeof value !== "boolean" && !Number.isFinite(value)) {
+        throw new TypeError(`"${name}" must be a string, a number or a boolean, not ${show(value)}`)
+      }
+      if (name !== "is" && "is" in options) throw new TypeError(`"is" excludes "${name}"`)
+      members += optional(name, value)
+    }
+    members += optionalCount("limit", options.limit) + optional("phantoms", options.phantoms)
+    members += optionalOfType("boolean", "reverse", options.reverse)
+    return unpackRows(ask(`"query":{${members}}`))
+  }
+
+  secret(name) {
+    check(this)
+    return secret(name)
   }
 
   id(table) {
@@ -278,14 +342,16 @@ function watch(f) {
 
 function checkFlow(flow) {
   if (flow === undefined || flow !== run?.flow) {
-    throw new Error("flow methods must be called as flow.method(), before the workflow ends")
+    throw new TypeError("flow methods must be called as flow.method(), before the workflow ends")
   }
 }
 
 /** Queues an operation. `start` gets the functions that settle its promise. */
 function enqueue(flow, start) {
   checkFlow(flow)
-  if (run.step) throw new Error("within a step, a workflow can only use flow.fetch and flow.log")
+  if (run.step) {
+    throw new TypeError("within a step, only flow.fetch, flow.secret and flow.log can be used")
+  }
   return new Promise((resolve, reject) => run.queue.push(() => start(resolve, reject)))
 }
 
@@ -303,12 +369,33 @@ function enqueueQuestion(flow, question) {
   })
 }
 
-function enqueueStep(flow, name, f, mayFetch) {
-  const question = `"step":${quoted("the name of a step", name)}`
+function packRetry(options) {
+  checkOptions(options, "attempts", "delay", "maxDelay")
+  const members =
+    optionalCount("attempts", options?.attempts) +
+    optionalOfType("string", "delay", options?.delay) +
+    optionalOfType("string", "maxDelay", options?.maxDelay)
+  return members && `,"retry":{${members.slice(1)}}`
+}
+
+/** The exception for a step whose failure the host has recorded. */
+function stepFailure(step, { error, status }, origin) {
+  const failure = status === undefined
+    ? Object.assign(new Error(error), { name: "StepFailed", step })
+    : refusal(status, error)
+  failure.stack = origin.stack
+  run.failures.add(failure)
+  return failure
+}
+
+function enqueueStep(flow, name, f, options, mayFetch) {
+  const question = `"step":${quoted("the name of a step", name)}${packRetry(options)}`
   if (typeof f !== "function") throw new TypeError("a step requires a function")
-  return enqueue(flow, resolve => {
+  const origin = new Error()
+  return enqueue(flow, (resolve, reject) => {
     run.steps++
-    const response = askBetweenSteps(question)
+    const response = sendBetweenSteps(question)
+    if (response.error !== undefined) return reject(stepFailure(`${name}`, response, origin))
     if (response.done) return resolve(unpack(response))
     run.step = { resolve, mayFetch }
     run.step.state = watch(f)
@@ -331,32 +418,49 @@ function fingerprint(f) {
 class Flow {
   constructor(call) {
     this.time = call.time
+    this.caller = call.caller
     this.key = unpackKey(call)
   }
 
-  step(name, f) {
-    return enqueueStep(this, name, f, true)
+  step(name, f, options) {
+    return enqueueStep(this, name, f, options, true)
   }
 
-  transaction(name, f) {
-    if (f === undefined) [name, f] = [`transaction ${fingerprint(name)}`, name]
+  transaction(name, f, options) {
+    if (typeof name === "function") return this.transaction(`transaction ${fingerprint(name)}`, name, f)
     if (typeof f !== "function") throw new TypeError("a transaction requires a function")
-    return enqueueStep(this, name, () => transact(run.call, run.steps, f), false)
+    return enqueueStep(this, name, () => transact(run.call, run.steps, f), options, false)
+  }
+
+  secret(name) {
+    checkFlow(this)
+    return secret(name)
   }
 
   async fetch(url, options) {
     checkFlow(this)
     checkOptions(options, "method", "headers", "body")
     const { method, headers, body } = options ?? {}
-    if (!run.step?.mayFetch) throw new Error("flow.fetch can be used only within flow.step")
+    if (!run.step?.mayFetch) throw new TypeError("flow.fetch can be used only within flow.step")
+    if (run.step.usedRandomness) {
+      throw new TypeError(
+        "a step is replayed after flow.fetch, so its random values would change; " +
+          "generate them in an earlier step",
+      )
+    }
     let members = `"url":${stringify(String(url))}` + optional("headers", headers)
     members += optional("method", method ?? (body === undefined ? "GET" : "POST"))
     if (body !== undefined) {
       const named = Object.entries(headers ?? {}).find(it => it[0].toLowerCase() === "content-type")
       const plain = typeof body === "string" ? "text/plain; charset=utf-8" : undefined
-      members += `,${pack(body, named?.[1] ?? plain)}`
+      members += body?.[Symbol.toStringTag] === "URLSearchParams"
+        ? `,${pack(`${body}`, named?.[1] ?? "application/x-www-form-urlencoded")}`
+        : `,${pack(body, named?.[1] ?? plain)}`
     }
-    const response = ask(`"fetch":{${members}}`)
+    const response = send(`"fetch":{${members}}`)
+    const ok = response.status >= 200 && response.status < 300
+    if (!ok && !response.invalid) run.step.fetchFailed = true
+    succeeded(response, response.invalid)
     return { status: response.status, headers: response.headers, body: response.text ?? unpack(response) }
   }
 
@@ -364,14 +468,15 @@ class Flow {
     checkOptions(options, "key", "contentType")
     const question = `"call":{${addressed(name, data, options)}}`
     return enqueueQuestion(this, () => {
-      const replies = askBetweenSteps(question).replies.map(unpack)
+      const replies = succeeded(sendBetweenSteps(question)).replies.map(unpack)
       return replies.length > 1 ? replies : replies[0]
     })
   }
 
   sleep(time) {
     if (typeof time !== "string") throw new TypeError('flow.sleep needs a duration such as "10m"')
-    return enqueueQuestion(this, () => void askBetweenSteps(`"sleep":${stringify(time)}`))
+    const question = `"sleep":${stringify(time)}`
+    return enqueueQuestion(this, () => void succeeded(sendBetweenSteps(question), true))
   }
 
   finish(reply, options) {
@@ -379,7 +484,7 @@ class Flow {
     const item = reply === undefined ? undefined : `{${pack(reply, options?.contentType)}}`
     return enqueueQuestion(this, () => {
       if (item) native.add(REPLIES, item)
-      askBetweenSteps('"finish":true')
+      succeeded(sendBetweenSteps('"finish":true'))
     })
   }
 
@@ -389,22 +494,76 @@ class Flow {
   }
 }
 
+/** Gives `type` the methods that only `other` has, as errors that explain the difference. */
+function explainMissing(type, other, explanation) {
+  for (const name of Object.getOwnPropertyNames(other.prototype)) {
+    type.prototype[name] ??= () => {
+      throw new TypeError(explanation(name))
+    }
+  }
+}
+
+explainMissing(Flow, Db, name =>
+  `an async handler is a workflow, and receives flow instead of db. Remove "async", ` +
+  `or use await flow.transaction(db => db.${name}(...))`)
+explainMissing(Db, Flow, name =>
+  `a transaction cannot use ${name}(). Use flow.${name} in an async handler, which is a workflow`)
+
+// ---- Web APIs
+
+const GLOBALS = {
+  clone: ["structuredClone"],
+  crypto: ["crypto", "CryptoKey"],
+  text: ["TextEncoder", "TextDecoder"],
+  url: ["URL", "URLSearchParams"],
+}
+const libraries = Object.create(null)
+
+/** The exports of a module in `globals/`, which is compiled on first use. */
+export function library(name) {
+  return (libraries[name] ??= native.load(name, { native, library, checkOptions, useRandomness }))
+}
+
+function defineLazily(name, from) {
+  const set = value => Object.defineProperty(globalThis, name, { value, writable: true })
+  const get = () => library(from)[name]
+  Object.defineProperty(globalThis, name, { get, set, configurable: true })
+}
+
+function useRandomness() {
+  if (run?.step) run.step.usedRandomness = true
+  else if (run) {
+    throw new TypeError(
+      "a workflow is replayed, so it can generate random values only within a step, " +
+        'as in await flow.step("id", () => crypto.randomUUID())',
+    )
+  }
+}
+
 // ---- For script.rs
 
 export function connect(functions) {
   native = functions
+  Error.stackTraceLimit = 20 // leaves room for this module's frames, which reports omit
+  for (const from in GLOBALS) for (const name of GLOBALS[from]) defineLazily(name, from)
   globalThis.console = { log, debug: log, info: log, warn: log, error: log }
   // Throws instead of returning an error, so that a forgotten `throw` cannot let a call continue.
   globalThis.refuse = (status, detail = "") => {
     if (!Number.isInteger(status) || status < 400 || status > 499) {
       throw new RangeError(`refuse() requires a status from 400 to 499, not ${show(status)}`)
     }
-    throw Object.assign(new Error(show(detail).toWellFormed()), { name: "Refusal", status })
+    throw refusal(status, show(detail).toWellFormed())
   }
   // Otherwise bytes within JSON would become an object with a field for each byte.
   Object.defineProperty(Uint8Array.prototype, "toJSON", {
     value() {
       return this.toBase64()
+    },
+  })
+  // Otherwise a result of `crypto.subtle` would be stored as {}.
+  Object.defineProperty(ArrayBuffer.prototype, "toJSON", {
+    value() {
+      throw new TypeError("an ArrayBuffer has no JSON form; use new Uint8Array(buffer)")
     },
   })
 }
@@ -439,7 +598,7 @@ export function begin(call) {
   const { f, isWorkflow } = handler, data = unpack(call)
   ahead = call.ahead ?? {}
   if (!isWorkflow) return conclude(transact(call, 0, db => f(data, db)))
-  run = { call, flow: new Flow(call), queue: [], steps: 0 }
+  run = { call, flow: new Flow(call), queue: [], steps: 0, failures: new Set(), uncaught: new Map() }
   run.state = watch(() => f(data, run.flow))
 }
 
@@ -449,15 +608,31 @@ export function advance() {
   if (run.stopped) return ""
   if (state.failed) throw state.value
   if (step) {
-    if (!step.state.ended) throw new Error("a step awaits a promise that can never settle")
+    if (!step.state.ended) throw new TypeError("a step awaits a promise that can never settle")
     if (step.state.failed) throw step.state.value
     const result = step.state.value === undefined ? "{}" : `{${pack(step.state.value)}}`
-    askBetweenSteps(`"done":${result}`)
+    succeeded(sendBetweenSteps(`"done":${result}`))
     run.step = undefined
     step.resolve(unpack(parse(result)))
   } else if (run.queue.length > 0) run.queue.shift()()
+  else if (run.uncaught.size > 0) throw run.uncaught.values().next().value
   else if (state.ended) return conclude(state.value)
-  else throw new Error("the workflow awaits a promise that can never settle")
+  else throw new TypeError("the workflow awaits a promise that can never settle")
+}
+
+/** Tracks uncaught step failures, so that a forgotten `await` cannot hide them. */
+export function trackRejection(promise, reason, handled) {
+  if (!run?.failures.has(reason)) return
+  if (handled) run.uncaught.delete(promise)
+  else run.uncaught.set(promise, reason)
+}
+
+/** Whether the exception that ends a call is a programming error, which a retry will not cure. */
+export function isBug(error) {
+  // Code that expects a successful response often throws a TypeError during an outage.
+  if (run?.step?.fetchFailed) return false
+  const types = [TypeError, ReferenceError, RangeError, SyntaxError, DOMException]
+  return bugs.has(error) || types.some(it => error instanceof it)
 }
 
 /** Ends a call. */

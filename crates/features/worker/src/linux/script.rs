@@ -10,7 +10,9 @@ use std::time::Duration;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use rquickjs::{Coerced, Context, Ctx, Error, Exception, FromJs, Function, Module, Object, Runtime, Value};
 
+use super::globals;
 use super::host::{Host, Settings};
+use super::stack::StackFormatter;
 
 const STACK_BYTES: usize = 512 << 10;
 
@@ -18,9 +20,10 @@ const STACK_BYTES: usize = 512 << 10;
 /// exit.
 pub fn serve(host: &Arc<Host>, settings: &Settings, code: Vec<u8>) -> Result<Infallible, String> {
     let file = format!("{}.js", settings.name);
-    if str::from_utf8(&code).is_err() || code.contains(&0) {
-        return Err(format!("{file}: the code is neither WebAssembly nor UTF-8 text"));
-    }
+    let formatter = match str::from_utf8(&code) {
+        Ok(text) if !code.contains(&0) => StackFormatter::new(file, text),
+        _ => return Err(format!("{file}: the code is neither WebAssembly nor UTF-8 text")),
+    };
     let broken = |error: Error| format!("QuickJS cannot start: {error}");
     let runtime = Runtime::new().map_err(broken)?;
     let context = Context::full(&runtime).map_err(broken)?;
@@ -32,28 +35,46 @@ pub fn serve(host: &Arc<Host>, settings: &Settings, code: Vec<u8>) -> Result<Inf
         flag.set(flag.get() || clock.is_overdue(Duration::ZERO));
         flag.get()
     })));
+    runtime.set_host_promise_rejection_tracker(Some(Box::new(track_rejection)));
     context.with(|ctx| {
-        let script = Script { ctx, host, settings, file, interrupted };
+        let script = Script { ctx, host, settings, formatter, interrupted };
         // Freeing a full or inconsistent heap is slow and pointless.
         let Err(error) = script.serve(code);
         host.give_up(&error)
     })
 }
 
+/// Calls the prelude's `trackRejection`, which is stored as the context's user data.
+fn track_rejection<'js>(ctx: Ctx<'js>, promise: Value<'js>, reason: Value<'js>, handled: bool) {
+    if let Some(track) = ctx.userdata::<Function<'js>>()
+        && track.call::<_, ()>((promise, reason, handled)).is_err()
+    {
+        ctx.catch();
+    }
+}
+
 /// The reason that a call failed.
-enum Failure {
-    Refused(u16, String),
-    Thrown(String),
+struct Failure {
+    kind: FailureKind,
+    text: String,
+    /// The stack trace as QuickJS wrote it.
+    stack: String,
+}
+
+enum FailureKind {
+    Refused(u16),
+    Thrown,
+    /// A programming error, which a retry will not cure.
+    Bug,
     /// The state of the script cannot be trusted any more.
-    Fatal(String),
+    Fatal,
 }
 
 struct Script<'a, 'js> {
     ctx: Ctx<'js>,
     host: &'a Arc<Host>,
     settings: &'a Settings,
-    /// The module name shown in error messages.
-    file: String,
+    formatter: StackFormatter,
     interrupted: Rc<Cell<bool>>,
 }
 
@@ -61,42 +82,49 @@ struct Script<'a, 'js> {
 struct Driver<'js> {
     begin: Function<'js>,
     advance: Function<'js>,
+    is_bug: Function<'js>,
     close: Function<'js>,
 }
 
 impl<'js> Script<'_, 'js> {
     fn serve(&self, code: Vec<u8>) -> Result<Infallible, String> {
-        let (driver, manifest) = self.load(code).map_err(|error| match self.explain(error) {
-            Failure::Refused(_, text) | Failure::Thrown(text) | Failure::Fatal(text) => text,
-        })?;
+        let fatal = |error| self.format(&self.explain(error, None));
+        let (driver, manifest) = self.load(code).map_err(fatal)?;
         self.check_time()?;
         self.host.announce(&manifest)?;
         loop {
-            let outcome = self.call(&driver, self.host.next_call()).map_err(|error| self.explain(error));
-            if let Err(Failure::Fatal(error)) = outcome {
-                return Err(error);
+            let outcome = self.call(&driver, self.host.next_call());
+            let outcome = outcome.map_err(|error| self.explain(error, Some(&driver.is_bug)));
+            if let Err(failure @ Failure { kind: FailureKind::Fatal, .. }) = &outcome {
+                return Err(self.format(failure));
             }
             // Run any callbacks left over from the call. They no longer have access to `db` or
             // `flow`.
-            if let Err(error) = driver.close.call::<_, ()>(()).and_then(|()| self.run_jobs()) {
-                let (Failure::Refused(_, text) | Failure::Thrown(text) | Failure::Fatal(text)) =
-                    self.explain(error);
-                return Err(text);
-            }
+            driver.close.call::<_, ()>(()).and_then(|()| self.run_jobs()).map_err(fatal)?;
             self.check_time()?;
             match outcome {
                 Ok(members) => self.host.finish(&members),
-                Err(Failure::Refused(status, detail)) => self.host.refuse(status, &detail),
-                Err(Failure::Thrown(error) | Failure::Fatal(error)) => self.host.fail(&error),
+                Err(failure) => match failure.kind {
+                    FailureKind::Refused(status) => self.host.refuse(status, &failure.text),
+                    FailureKind::Bug => self.host.fail_with_bug(&self.format(&failure)),
+                    FailureKind::Thrown | FailureKind::Fatal => self.host.fail(&self.format(&failure)),
+                },
             }
         }
+    }
+
+    /// Returns the text of an error report. Decoding the source map has its own CPU time budget, so
+    /// the script must not run again before the report is sent.
+    fn format(&self, failure: &Failure) -> String {
+        self.host.start_compiling();
+        self.formatter.format(&failure.text, &failure.stack)
     }
 
     /// Checks the CPU time limit explicitly, because some built-in functions hide an interruption
     /// by turning it into a rejected promise.
     fn check_time(&self) -> Result<(), String> {
         if self.interrupted.get() {
-            Err(format!("{}: {}", self.file, self.settings.too_slow()))
+            Err(format!("{}: {}", self.formatter.file, self.settings.too_slow()))
         } else {
             Ok(())
         }
@@ -109,7 +137,9 @@ impl<'js> Script<'_, 'js> {
         let (prelude, _) =
             Module::declare(self.ctx.clone(), "./<skein>", include_str!("prelude.js"))?.eval()?;
         prelude.get::<_, Function>("connect")?.call::<_, ()>((self.natives()?,))?;
-        let module = Module::declare(self.ctx.clone(), self.file.as_str(), code)?;
+        self.ctx.store_userdata(prelude.get::<_, Function>("trackRejection")?).map_err(|_| Error::Unknown)?;
+        globals::declare_crypto(self.ctx.clone(), prelude.get("library")?)?;
+        let module = Module::declare(self.ctx.clone(), self.formatter.file.as_str(), code)?;
         self.host.start_clock();
         let (module, evaluated) = module.eval()?;
         evaluated.finish::<()>()?;
@@ -118,6 +148,7 @@ impl<'js> Script<'_, 'js> {
         let driver = Driver {
             begin: prelude.get("begin")?,
             advance: prelude.get("advance")?,
+            is_bug: prelude.get("isBug")?,
             close: prelude.get("close")?,
         };
         Ok((driver, manifest))
@@ -150,6 +181,8 @@ impl<'js> Script<'_, 'js> {
         natives.set("encodeText", Function::new(ctx(), encode)?)?;
         let decode = |base64: String| String::from_utf8(BASE64_STANDARD.decode(base64).ok()?).ok();
         natives.set("decodeText", Function::new(ctx(), decode)?)?;
+        natives.set("load", Function::new(ctx(), globals::load)?)?;
+        natives.set("compute", Function::new(ctx(), globals::compute)?)?;
         Ok(natives)
     }
 
@@ -174,39 +207,47 @@ impl<'js> Script<'_, 'js> {
         }
     }
 
-    /// Takes the pending exception, and converts it to an error message.
-    fn explain(&self, error: Error) -> Failure {
-        let file = &self.file;
-        let thrown = match error {
-            Error::Exception => self.ctx.catch(),
-            Error::WouldBlock => {
-                return Failure::Fatal(format!("{file}: top-level code awaits a promise that never settles"));
+    /// Takes the pending exception, and classifies it.
+    fn explain(&self, error: Error, is_bug: Option<&Function<'js>>) -> Failure {
+        let text = match error {
+            Error::Exception => {
+                let thrown = self.ctx.catch();
+                let stack = self.property::<String>(&thrown, "stack").unwrap_or_default();
+                let (kind, text) = self.classify(thrown, is_bug);
+                return Failure { kind, text, stack };
             }
-            Error::Allocation => return Failure::Fatal(format!("{file}: {}", self.settings.too_big())),
-            other => return Failure::Fatal(format!("{file}: {other}")),
+            Error::WouldBlock => "top-level code awaits a promise that never settles".to_owned(),
+            Error::Allocation => self.settings.too_big(),
+            other => other.to_string(),
         };
-        let stack = self.property::<String>(&thrown, "stack").unwrap_or_default();
-        let place = place(file, &stack).unwrap_or(file);
+        Failure { kind: FailureKind::Fatal, text, stack: String::new() }
+    }
+
+    fn classify(&self, thrown: Value<'js>, is_bug: Option<&Function<'js>>) -> (FailureKind, String) {
         if self.interrupted.get() {
-            return Failure::Fatal(format!("{place}: {}", self.settings.too_slow()));
+            return (FailureKind::Fatal, self.settings.too_slow());
         }
         let message = self.property::<String>(&thrown, "message");
         // QuickJS throws `null` if it cannot allocate an error object.
         if thrown.is_null() || message.as_ref().is_some_and(|it| it.starts_with("out of memory")) {
-            return Failure::Fatal(format!("{place}: {}", self.settings.too_big()));
+            return (FailureKind::Fatal, self.settings.too_big());
         }
         if self.property::<String>(&thrown, "name").is_some_and(|name| name == "Refusal")
             && let Some(status @ 400..500) = self.property(&thrown, "status")
         {
-            return Failure::Refused(status, message.unwrap_or_default());
+            return (FailureKind::Refused(status), message.unwrap_or_default());
         }
-        let text = if thrown.is_object() && !thrown.is_error() {
+        let bug = is_bug.and_then(|it| self.quietly(it.call((thrown.clone(),)))) == Some(true);
+        // QuickJS does not count a `DOMException` as an error, but it has a stack.
+        let is_error = thrown.is_error() || self.property::<String>(&thrown, "stack").is_some();
+        let text = if thrown.is_object() && !is_error {
             self.ctx.json_stringify(thrown)
         } else {
             Coerced::<rquickjs::String>::from_js(&self.ctx, thrown).map(|text| Some(text.0))
         };
         let text = self.quietly(text).flatten().and_then(|text| self.quietly(text.to_string_lossy()));
-        Failure::Thrown(format!("{place}: {}", text.as_deref().unwrap_or("an exception without a message")))
+        let text = text.as_deref().unwrap_or("an exception without a message");
+        (if bug { FailureKind::Bug } else { FailureKind::Thrown }, [text, advice(text)].concat())
     }
 
     fn property<T: FromJs<'js>>(&self, value: &Value<'js>, name: &str) -> Option<T> {
@@ -220,8 +261,14 @@ impl<'js> Script<'_, 'js> {
     }
 }
 
-/// Returns the innermost location in a stack trace, such as `shop.js:3:7`.
-fn place<'a>(file: &str, stack: &'a str) -> Option<&'a str> {
-    let rest = &stack[stack.find(&format!("{file}:"))?..];
-    rest.split([')', '\n']).next()
+/// Suggests a replacement for a missing global. Defining functions that throw would mislead
+/// libraries that test for these globals.
+fn advice(error: &str) -> &'static str {
+    match error.strip_prefix("ReferenceError: ").and_then(|it| it.strip_suffix(" is not defined")) {
+        Some("fetch") => "; in an async handler, use await flow.step(name, () => flow.fetch(url))",
+        Some("setTimeout" | "setInterval") => {
+            r#"; use await flow.sleep("1s") in an async handler, or db.emit(name, data, {in: "1s"})"#
+        }
+        _ => "",
+    }
 }

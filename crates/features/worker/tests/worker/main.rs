@@ -3,6 +3,8 @@
 #![cfg(all(target_os = "linux", any(target_arch = "x86_64", target_arch = "aarch64")))]
 #![allow(clippy::unwrap_used, reason = "helpers of tests are tests")]
 
+mod errors;
+mod globals;
 mod hostile;
 mod rust;
 mod transactions;
@@ -78,6 +80,10 @@ impl Drop for Worker {
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
+}
+
+fn workflow(body: &str) -> Worker {
+    Worker::start(format!("export async function f(data, flow) {{\n{body}\n}}"))
 }
 
 #[track_caller]

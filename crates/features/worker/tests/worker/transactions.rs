@@ -66,7 +66,7 @@ fn refusals_and_errors_carry_log_lines_but_no_writes() {
 
     let report = worker.call("count", json!(1));
     assert_error(&report, "shop.js:13:");
-    assert_eq!(report, json!({"error": report["error"], "log": ["before"]}));
+    assert_eq!(report, json!({"error": report["error"], "bug": true, "log": ["before"]}));
 
     worker.call("order", json!({"sku": "apples"}));
     let report = worker.round_trip(json!({"error": "no such table"}));
@@ -176,4 +176,40 @@ fn the_worker_ends_when_stdin_closes() {
     worker.call("order", json!({"sku": "apples"}));
     drop(worker.0.stdin.take());
     assert!(worker.0.wait().unwrap().success());
+}
+
+#[test]
+fn handlers_know_their_caller_and_read_secrets() {
+    for kind in ["", "async"] {
+        let mut worker =
+            Worker::start(format!("export const f = {kind} (_, it) => `${{it.caller}} ${{it.secret('s')}}`"));
+        let call = json!({"handler": "f", "time": 7, "seed": SEED, "caller": "ann"});
+        assert_eq!(worker.round_trip(call), json!({"secret": "s"}));
+        assert_eq!(worker.round_trip(json!({"value": "x"})), json!({"reply": "ann x"}));
+        worker.call("f", json!(0));
+        assert_eq!(worker.round_trip(json!({"value": "y"})), json!({"reply": "undefined y"}));
+    }
+}
+
+#[test]
+fn a_query_passes_its_options_and_returns_rows() {
+    let mut worker = Worker::start("export const f = (options, db) => db.query('t', 'i', options)");
+    let range = json!({"from": 0, "to": "", "limit": 2, "reverse": true, "phantoms": "allowed"});
+    for mut query in [json!({}), json!({"is": false}), range] {
+        let report = worker.call("f", query.clone());
+        (query["table"], query["index"]) = (json!("t"), json!("i"));
+        assert_eq!(report, json!({"query": query}));
+        let rows = json!([{"key": "a", "value": 1}]);
+        assert_eq!(worker.round_trip(json!({"rows": rows})), json!({"reply": rows}));
+    }
+}
+
+#[test]
+fn a_missing_value_never_becomes_an_unfiltered_query() {
+    let mut worker = Worker::start("export const f = (code, db) => db.query('t', 'i', eval(`(${code})`))");
+    let cases = "undefined null 'a@b' [] {is:undefined} {is:null} {is:NaN} {is:{}} {is:[]} {from:undefined} \
+        {to:Infinity} {is:1,to:2} {email:1} {limit:NaN} {reverse:'no'}";
+    for options in cases.split(' ') {
+        assert_error(&worker.call("f", json!(options)), "TypeError");
+    }
 }

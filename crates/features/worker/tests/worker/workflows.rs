@@ -2,11 +2,7 @@
 
 use serde_json::json;
 
-use crate::{Worker, assert_error};
-
-fn workflow(body: &str) -> Worker {
-    Worker::start(format!("export async function f(data, flow) {{\n{body}\n}}"))
-}
+use crate::{assert_error, workflow};
 
 #[test]
 fn steps_run_once_and_are_skipped_later() {
@@ -57,7 +53,7 @@ fn operations_run_in_the_order_in_which_they_were_invoked() {
 }
 
 #[test]
-fn a_workflow_cannot_catch_the_failure_of_a_step_or_a_stop() {
+fn a_workflow_cannot_catch_a_failed_attempt_or_a_stop() {
     let mut worker = workflow(
         r#"try { await flow.transaction(db => { db.put("t", "k", 1); data ? refuse(404, "no") : null.a }) }
         catch { flow.log("caught") } finally { await flow.sleep("1s") }"#,
@@ -86,6 +82,7 @@ fn mistakes_in_workflows_are_explained() {
             report = worker.round_trip(json!({}));
         }
         assert_error(&report, error);
+        assert_eq!(report["bug"], true, "{body}");
     }
     let mut worker = workflow("await flow.call('x@y')");
     worker.call("f", json!(0));
@@ -107,4 +104,55 @@ fn each_stretch_has_its_own_processor_time_and_waiting_takes_none() {
         report = worker.round_trip(json!({}));
     }
     assert_eq!(report, json!({}));
+}
+
+#[test]
+fn steps_carry_their_retry_options() {
+    for start in ["step('a', ", "transaction('a', ", "transaction("] {
+        let mut worker = workflow(&format!("await flow.{start}() => 1, data)"));
+        for options in [json!({"tries": 1}), json!({"attempts": 1.5}), json!({"delay": 100}), json!(3)] {
+            assert_error(&worker.call("f", options), "TypeError");
+        }
+        let retry = json!({"attempts": 3, "delay": "1s", "maxDelay": "1m"});
+        assert_eq!(worker.call("f", retry.clone())["retry"], retry);
+    }
+}
+
+#[test]
+fn a_workflow_can_compensate_for_a_recorded_failure() {
+    let mut worker = workflow(
+        "const payment = flow.step('pay', () => flow.log('ran'))
+        await flow.sleep('1s')
+        try { await payment }
+        catch (it) { await flow.step('undo', () => [it.name, it.message, it.status ?? it.step]) }",
+    );
+    for (failure, seen) in [
+        (json!({"error": "down"}), json!(["StepFailed", "down", "pay"])),
+        (json!({"error": "no", "status": 402}), json!(["Refusal", "no", 402])),
+    ] {
+        worker.call("f", json!(0));
+        assert_eq!(worker.round_trip(failure), json!({"sleep": "1s"}));
+        assert_eq!(worker.round_trip(json!({})), json!({"step": "undo"}));
+        assert_eq!(worker.round_trip(json!({})), json!({"done": {"value": seen}}));
+        assert_eq!(worker.round_trip(json!({})), json!({}));
+    }
+}
+
+#[test]
+fn an_uncaught_step_failure_fails_the_workflow_even_without_await() {
+    for body in [
+        "await flow.step('a', () => 1)",
+        "flow.step('a', () => 1)",
+        "['a'].forEach(async it => { await flow.step(it, () => 1) })",
+    ] {
+        let mut worker = workflow(body);
+        worker.call("f", json!(0));
+        let report = worker.round_trip(json!({"error": "down"}));
+        assert_error(&report, "shop.js:2:");
+        assert_error(&report, "StepFailed: down");
+        assert!(report.get("bug").is_none());
+        worker.call("f", json!(0));
+        let report = worker.round_trip(json!({"error": "no", "status": 402}));
+        assert_eq!(report, json!({"refuse": 402, "detail": "no"}));
+    }
 }

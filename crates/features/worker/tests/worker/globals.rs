@@ -70,7 +70,8 @@ fn native_functions_obey_the_limits() {
     for (code, cpu_millis, error) in [
         ("try { pbkdf2('SHA-512', '', '', 2 ** 32 - 1, 65536) } catch {}", 200, "CPU time"),
         (
-            "[new ArrayBuffer(30 << 20), Array.from({ length: 40 }, () => pbkdf2('SHA-256', '', '', 1, 65536))].length",
+            "[new ArrayBuffer(30 << 20),
+              Array.from({ length: 40 }, () => pbkdf2('SHA-256', '', '', 1, 65536))].length",
             10_000,
             "out of memory",
         ),

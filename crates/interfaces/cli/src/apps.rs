@@ -1,5 +1,6 @@
 //! `skein app`: deploys apps, and manages their versions and events.
 
+mod bundle;
 mod follow;
 mod runs;
 mod secrets;
@@ -121,7 +122,7 @@ async fn upload(admin: &mut AppAdmin, args: &AppFileArgs, code: Vec<u8>, json: b
 }
 
 async fn put(admin: &mut AppAdmin, args: &AppFileArgs, json: bool) -> Result<Exit, CliError> {
-    upload(admin, args, read(&args.file)?, json).await.map(|()| Exit::Done)
+    upload(admin, args, bundle::load(&args.file)?, json).await.map(|()| Exit::Done)
 }
 
 async fn list(admin: &mut AppAdmin, json: bool) -> Result<Exit, CliError> {

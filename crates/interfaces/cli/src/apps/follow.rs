@@ -1,6 +1,7 @@
-//! `skein app log` and `skein app dev`: tails an app's log, and redeploys the app when its file
-//! changes.
+//! `skein app log` and `skein app dev`: tails an app's log, and redeploys the app when its sources
+//! change.
 
+use super::bundle::SourceWatcher;
 use super::{AppAdmin, app_name, call, complain, harmless, read, upload};
 use crate::args::AppFileArgs;
 use crate::error::{CliError, Exit};
@@ -10,11 +11,10 @@ use http::Method;
 use skein_api::apps::{AppStatus, LogLine};
 use std::collections::BTreeMap;
 use std::io::{self, Write as _};
-use std::path::Path;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 use tokio::time::sleep;
 
-/// The polling interval for the log and the file.
+/// The polling interval for the log and the source files.
 const LOOK_EVERY: Duration = Duration::from_millis(250);
 /// Peers respond at different times, so a line may arrive after a newer line from another peer. The
 /// requested time range therefore starts this many microseconds before the newest line's timestamp.
@@ -92,13 +92,6 @@ pub(super) async fn log(admin: &mut AppAdmin, app: &str, follow: bool, json: boo
     Ok(Exit::Interrupted)
 }
 
-/// The file's modification time and size. `None` if the file is missing, which happens briefly
-/// while some editors are saving it.
-fn stamp(file: &Path) -> Option<(SystemTime, u64)> {
-    let metadata = std::fs::metadata(file).ok()?;
-    Some((metadata.modified().ok()?, metadata.len()))
-}
-
 pub(super) async fn dev(admin: &mut AppAdmin, args: &AppFileArgs) -> Result<Exit, CliError> {
     let (app, file) = (app_name(args), &args.file);
     let (mut cursor, mut last) = (LogCursor::default(), LastTrouble::default());
@@ -110,13 +103,10 @@ pub(super) async fn dev(admin: &mut AppAdmin, args: &AppFileArgs) -> Result<Exit
         cursor.next(admin, &app).await?;
     }
     output::err(format_args!("deploying {} whenever it is saved; press Ctrl-C to stop", file.display()));
-    let (mut seen, mut tried) = (stamp(file), None);
+    let mut watcher = SourceWatcher::default();
     loop {
-        // A file that has changed since the last poll may be only partly written.
-        let before = std::mem::replace(&mut seen, stamp(file));
-        if seen == before && seen != tried {
-            tried = seen;
-            match async { upload(admin, args, read(file)?, false).await }.await {
+        if let Some(code) = watcher.poll(file) {
+            match async { upload(admin, args, code?, false).await }.await {
                 Ok(()) => exists = true,
                 Err(trouble) => {
                     complain(&trouble);

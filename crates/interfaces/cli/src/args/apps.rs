@@ -25,14 +25,16 @@ Examples:
 
 A worker loads the code first. If loading fails, the previous version remains active. Deploying a
 file that is identical to the active version has no effect. An app that consists only of a
-manifest requires external workers.";
+manifest requires external workers.
+
+TypeScript and imports are bundled with esbuild, from the nearest node_modules/.bin or from PATH.";
 
 const DEV_HELP: &str = "\
 Example:
   skein app dev shop.js
 
-Each time you save the file, it is deployed to the whole cell. If the file has an error, the last
-working version remains active. Ctrl-C stops this command, but the app keeps running.";
+Each time you save the file or one of its imports, the app is deployed to the whole cell. After an
+error, the last working version remains active. Ctrl-C stops this command, but not the app.";
 
 const LOG_HELP: &str = "\
 Example:
@@ -207,7 +209,7 @@ pub enum AppVerb {
 /// Arguments of `skein app deploy` and `skein app dev`.
 #[derive(Debug, Args)]
 pub struct AppFileArgs {
-    /// JavaScript, WebAssembly, or a manifest in JSON
+    /// JavaScript, TypeScript, WebAssembly, or a manifest in JSON
     pub file: PathBuf,
     /// The app's name: letters, digits and _ [default: the file's name without its extension]
     #[arg(long)]

@@ -5,7 +5,7 @@
 //! ```
 
 use serde::{Deserialize, Serialize};
-use skein_app_sdk::{Bytes, Db, Emit, Refused, Scan, refuse};
+use skein_app_sdk::{Bytes, Db, Emit, Filter, IndexValue, Query, Refused, Scan, refuse};
 
 #[derive(Deserialize, Serialize)]
 struct Want {
@@ -40,4 +40,14 @@ fn count(_tick: Bytes, db: &mut Db) -> Result<(), Refused> {
     db.put("counts", db.time().to_string(), &rows.iter().map(|row| row.value).sum::<u64>())
 }
 
-skein_app_sdk::app! { order, picture, count; table = "stock", on = { "count": "every 1h" } }
+/// Gives the discount code to registered customers.
+fn discount((): (), db: &mut Db) -> Result<String, Refused> {
+    let user = db.caller().ok_or_else(|| refuse(401, "log in first"))?.to_owned();
+    let query = Query { filter: Filter::Is(IndexValue::Text(&user)), ..Query::default() };
+    if db.query::<Bytes>("customers", "user", query)?.is_empty() {
+        return Err(refuse(403, "the discount is for customers"));
+    }
+    db.secret("DISCOUNT_CODE")
+}
+
+skein_app_sdk::app! { order, picture, count, discount; table = "stock", on = { "count": "every 1h" } }

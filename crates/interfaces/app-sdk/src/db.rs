@@ -13,12 +13,13 @@ use crate::{Pack, Refused, Unpack, imports};
 pub struct Db {
     time: u64,
     key: Option<Vec<u8>>,
+    caller: Option<String>,
     random: u128,
     /// The handler's pending output, buffered until the next report is sent to the worker.
     report: Value,
 }
 
-/// A row returned by [`Db::scan`].
+/// A row returned by [`Db::scan`] or [`Db::query`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Row<T> {
     /// The row's key.
@@ -40,6 +41,70 @@ pub struct Scan<'a> {
     pub allow_phantoms: bool,
 }
 
+/// A value of an indexed field.
+#[derive(Clone, Copy, Debug)]
+pub enum IndexValue<'a> {
+    /// A string.
+    Text(&'a str),
+    /// An integer.
+    Integer(i64),
+    /// A finite number.
+    Float(f64),
+    /// A boolean.
+    Bool(bool),
+}
+
+/// Options for [`Db::query`]. Without a filter, the query returns all indexed rows.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Query<'a> {
+    /// The values to match.
+    pub filter: Filter<'a>,
+    /// The maximum number of rows.
+    pub limit: Option<usize>,
+    /// Returns the rows in descending order.
+    pub reverse: bool,
+    /// Allows concurrent inserts of matching rows (phantoms). Required in a transaction that
+    /// writes, except for [`Filter::Is`] on a unique index.
+    pub allow_phantoms: bool,
+}
+
+/// The indexed values that a [`Query`] matches.
+#[derive(Clone, Copy, Debug, Default)]
+pub enum Filter<'a> {
+    /// All values.
+    #[default]
+    All,
+    /// Exactly this value.
+    Is(IndexValue<'a>),
+    /// The values from an inclusive lower bound to an exclusive upper bound.
+    Range(Option<IndexValue<'a>>, Option<IndexValue<'a>>),
+}
+
+impl Query<'_> {
+    fn question(self, table: &str, index: &str) -> Result<Value, Refused> {
+        let mut question = json!({ "table": table, "index": index });
+        let (is, from, to) = match self.filter {
+            Filter::All => (None, None, None),
+            Filter::Is(value) => (Some(value), None, None),
+            Filter::Range(from, to) => (None, from, to),
+        };
+        for (name, value) in [("is", is), ("from", from), ("to", to)] {
+            let Some(value) = value else { continue };
+            question[name] = match value {
+                IndexValue::Text(text) => json!(text),
+                IndexValue::Integer(number) => json!(number),
+                IndexValue::Bool(flag) => json!(flag),
+                IndexValue::Float(number) if number.is_finite() => json!(number),
+                IndexValue::Float(_) => return Err(Refused::error("a number in a query must be finite")),
+            };
+        }
+        set(&mut question, "limit", self.limit);
+        set(&mut question, "reverse", self.reverse.then_some(true));
+        set(&mut question, "phantoms", self.allow_phantoms.then_some("allowed"));
+        Ok(question)
+    }
+}
+
 /// Options for [`Db::emit_with`].
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Emit<'a> {
@@ -55,7 +120,8 @@ impl Db {
     pub(crate) fn new(call: &Value) -> Db {
         let seed = call["seed"].as_str().and_then(|seed| u128::from_str_radix(seed, 16).ok());
         let time = call["time"].as_u64().unwrap_or(0);
-        Db { time, key: key_of(call), random: seed.unwrap_or(0), report: json!({}) }
+        let caller = call["caller"].as_str().map(str::to_owned);
+        Db { time, key: key_of(call), caller, random: seed.unwrap_or(0), report: json!({}) }
     }
 
     /// The call's timestamp, in microseconds since the Unix epoch. It is the same on every retry.
@@ -66,6 +132,17 @@ impl Db {
     /// The row key that was supplied with the call or event, if any.
     pub fn key(&self) -> Option<&[u8]> {
         self.key.as_deref()
+    }
+
+    /// The user who made the call, or the app that emitted the event. `None` for triggers and
+    /// schedules, and in a cell without users.
+    pub fn caller(&self) -> Option<&str> {
+        self.caller.as_deref()
+    }
+
+    /// Reads one of the app's secrets. Fails if the secret is not set.
+    pub fn secret(&mut self, name: &str) -> Result<String, Refused> {
+        String::unpack(&self.ask("secret", json!(name))?)
     }
 
     /// A random number in `0.0..1.0`. The sequence is the same on every retry, and must not be used
@@ -91,7 +168,21 @@ impl Db {
         set(&mut question, "to", options.to);
         set(&mut question, "limit", options.limit);
         set(&mut question, "phantoms", options.allow_phantoms.then_some("allowed"));
-        let response = self.ask("scan", question)?;
+        self.rows("scan", question)
+    }
+
+    /// Finds rows by an index. Fails if the index does not exist, or a value is not a `T`.
+    pub fn query<T: Unpack>(
+        &mut self,
+        table: &str,
+        index: &str,
+        options: Query<'_>,
+    ) -> Result<Vec<Row<T>>, Refused> {
+        self.rows("query", options.question(table, index)?)
+    }
+
+    fn rows<T: Unpack>(&mut self, name: &str, question: Value) -> Result<Vec<Row<T>>, Refused> {
+        let response = self.ask(name, question)?;
         let rows = response["rows"].as_array().into_iter().flatten();
         rows.map(|row| Ok(Row { key: key_of(row).unwrap_or_default(), value: T::unpack(row)? })).collect()
     }
@@ -225,5 +316,23 @@ impl Db {
 fn set(message: &mut Value, name: &str, value: Option<impl Serialize>) {
     if let Some(value) = value {
         message[name] = json!(value);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_query_sends_its_bounds_and_rejects_nan() {
+        let filter = Filter::Range(Some(IndexValue::Integer(0)), Some(IndexValue::Float(1.5)));
+        let query = Query { filter, limit: Some(2), reverse: true, allow_phantoms: true };
+        let expected = json!({
+            "table": "t", "index": "i", "from": 0, "to": 1.5,
+            "limit": 2, "reverse": true, "phantoms": "allowed",
+        });
+        assert_eq!(query.question("t", "i").unwrap(), expected);
+        let filter = Filter::Is(IndexValue::Float(f64::NAN));
+        assert!(Query { filter, ..query }.question("t", "i").is_err());
     }
 }

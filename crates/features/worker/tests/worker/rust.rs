@@ -38,7 +38,7 @@ fn handlers_in_rust_run_in_a_worker() {
     // Use a generous time limit, because both the module and the worker's compiler are unoptimised
     // builds.
     let (mut worker, manifest) = Worker::load_within(code, 30_000);
-    let on = json!({"order": [], "picture": [], "count": ["every 1h"]});
+    let on = json!({"order": [], "picture": [], "count": ["every 1h"], "discount": []});
     assert_eq!(manifest, json!({"table": "stock", "on": on, "workflows": []}));
 
     let want = json!({"sku": "apples", "n": 2});
@@ -73,4 +73,12 @@ fn handlers_in_rust_run_in_a_worker() {
     let report = worker.round_trip(json!({"rows": [{"key": "a", "value": 1}, {"key": "b", "value": 2}]}));
     let put = json!({"op": "put", "table": "counts", "key": "7", "value": 3});
     assert_eq!(report, json!({"write": [put], "log": ["2 articles"]}));
+
+    assert_eq!(worker.call("discount", json!(null))["refuse"], 401);
+    let call = json!({"handler": "discount", "time": 7, "seed": SEED, "caller": "ann"});
+    let query = json!({"table": "customers", "index": "user", "is": "ann"});
+    assert_eq!(worker.round_trip(call), json!({"query": query}));
+    let rows = json!({"rows": [{"key": "a", "value": {"user": "ann"}}]});
+    assert_eq!(worker.round_trip(rows), json!({"secret": "DISCOUNT_CODE"}));
+    assert_eq!(worker.round_trip(json!({"value": "half-price"})), json!({"reply": "half-price"}));
 }

@@ -26,6 +26,7 @@ import http.client
 import inspect
 import json
 import logging
+import math
 import os
 import queue
 import random
@@ -42,12 +43,13 @@ from dataclasses import dataclass
 from datetime import datetime
 from typing import Any, NamedTuple, TypeVar, overload
 
-__all__ = ["App", "Bytes", "Db", "Error", "Flow", "Refused", "Response", "Row"]
+__all__ = ["App", "Bytes", "Db", "Error", "Flow", "Refused", "Response", "Row", "StepFailed"]
 
 Key = str | bytes | int
 _Message = dict[str, Any]
 _Handler = TypeVar("_Handler", bound=Callable[..., Any])
 
+_UNSET: Any = object()
 _PAUSE_SECONDS = 1.0
 # A peer responds to a poll for work within 30 s.
 _TIMEOUT_SECONDS = 90.0
@@ -61,18 +63,30 @@ class Refused(Exception):
 
     def __init__(self, status: int, detail: str = "") -> None:
         if not 400 <= status <= 499:
-            raise ValueError(f"Refused requires a status from 400 to 499, not {status}")
+            raise _Misuse(f"Refused requires a status from 400 to 499, not {status}")
         super().__init__(detail)
         self.status = status
         self.detail = detail
 
 
 class Error(Exception):
-    """An error returned by the peer. `status` is the HTTP status, if any."""
+    """An invalid operation, or an error from the peer. `status` is the HTTP status, if any."""
 
     def __init__(self, detail: str, status: int | None = None) -> None:
         super().__init__(detail)
         self.status = status
+
+
+class StepFailed(Error):
+    """Raised in a workflow when the step named `step` has used up its attempts."""
+
+    def __init__(self, detail: str, step: str) -> None:
+        super().__init__(detail)
+        self.step = step
+
+
+class _Misuse(Error):
+    """An invalid use of the API, which a retry will not cure."""
 
 
 class _Over(BaseException):
@@ -91,7 +105,7 @@ class Bytes(bytes):
 
 
 class Row(NamedTuple):
-    """A row returned by a scan."""
+    """A row returned by a scan or a query."""
 
     key: str | bytes
     value: Any
@@ -254,6 +268,9 @@ class _Attempt:
             self.key = raw = urllib.parse.unquote_to_bytes(key)
             with contextlib.suppress(UnicodeDecodeError):
                 self.key = raw.decode()
+        self.caller = urllib.parse.unquote(call.headers.get("Caller", "")) or None
+        # After a failed fetch, any error in the same step may be transient.
+        self.fetch_failed = False
         # The fields of the last report, once the attempt has ended.
         self.outcome: _Message | None = None
         # Whether the peer has dropped the call and expects no final report.
@@ -277,9 +294,9 @@ class _Attempt:
         self._lists = {}
         return f"{{{','.join(parts)}}}"
 
-    def ask(self, name: str, question: object) -> _Message:
+    def ask(self, name: str, question: object, **options: object) -> _Message:
         self.check()
-        report = self.report({name: question})
+        report = self.report({name: question, **_present(**options)})
         message: _Message = {"stop": True}
         try:
             response = self._connection.request("POST", "work", report, self.id)
@@ -293,8 +310,11 @@ class _Attempt:
         if message.get("stop"):
             self.outcome, self.dropped = {}, True
             raise _Over
-        if "error" in message:
-            raise Error(message["error"], message.get("status"))
+        if name == "fetch" and not message.get("invalid"):
+            self.fetch_failed |= not 200 <= message.get("status", 0) <= 299
+        if "error" in message and name != "step":
+            invalid = message.get("invalid") or name not in ("fetch", "call")
+            raise (_Misuse if invalid else Error)(message["error"], message.get("status"))
         return message
 
     def succeed(self, result: object) -> None:
@@ -314,7 +334,14 @@ class _Attempt:
         _log.error("A handler has failed", exc_info=error)
         frames = [it for it in traceback.extract_tb(error.__traceback__) if it.filename != __file__]
         place = "".join(f"{os.path.basename(it.filename)}:{it.lineno}: " for it in frames[-1:])
-        self.outcome = {"error": f"{place}{type(error).__name__}: {error}"}
+        lines = [f"{place}{type(error).__name__.lstrip('_')}: {error}"]
+        for it in reversed(frames):
+            column = (getattr(it, "colno", None) or 0) + 1  # Python 3.10 has no columns.
+            lines.append(f"    at {it.name} ({os.path.basename(it.filename)}:{it.lineno}:{column})")
+        is_bug = isinstance(error, TypeError | NameError | AttributeError | _Misuse)
+        self.outcome = {"error": "\n".join(lines)}
+        if is_bug and not self.fetch_failed:
+            self.outcome["bug"] = True
 
 
 class Db:
@@ -323,11 +350,11 @@ class Db:
     Attributes:
         time: The time of the call in microseconds since 1970; the same in every retry.
         key: The key of the call or event, or None.
+        caller: The user who made the call or the app that emitted the event, or None.
     """
 
     def __init__(self, attempt: _Attempt, step: int) -> None:
-        self.time = attempt.time
-        self.key = attempt.key
+        self.time, self.key, self.caller = attempt.time, attempt.key, attempt.caller
         self._open: _Attempt | None = attempt
         self._seed = f"{attempt.seed}/{step}"
         self._random: random.Random | None = None
@@ -335,7 +362,7 @@ class Db:
     @property
     def _attempt(self) -> _Attempt:
         if self._open is None:
-            raise RuntimeError("db cannot be used after its transaction has returned")
+            raise _Misuse("db cannot be used after its transaction has returned")
         return self._open
 
     def _run(self, function: Callable[[Db], Any]) -> Any:
@@ -401,6 +428,35 @@ class Db:
         rows = self._attempt.ask("scan", question)["rows"]
         return [Row(_unpack_key(row), _unpack(row)) for row in rows]
 
+    def query(
+        self,
+        table: str,
+        index: str,
+        value: str | float = _UNSET,
+        *,
+        start: str | float = _UNSET,
+        end: str | float = _UNSET,
+        limit: int | None = None,
+        reverse: bool = False,
+        phantoms: str | None = None,
+    ) -> list[Row]:
+        """Finds the rows whose indexed field equals `value`, or is in the range [start, end).
+
+        `phantoms` is as for `scan`, but is not needed for a `value` of a unique index.
+        """
+        bounds = {"is": value, "from": start, "to": end}
+        bounds = {name: it for name, it in bounds.items() if it is not _UNSET}
+        for it in bounds.values():
+            if not (math.isfinite(it) if isinstance(it, float) else isinstance(it, str | int)):
+                raise TypeError(f"a query takes a str, a finite number or a bool, not {it!r}")
+        options = _present(limit=limit, reverse=reverse or None, phantoms=phantoms, **bounds)
+        rows = self._attempt.ask("query", {"table": table, "index": index, **options})["rows"]
+        return [Row(_unpack_key(row), _unpack(row)) for row in rows]
+
+    def secret(self, name: str) -> str:
+        """The value of one of the app's secrets. Raises `Error` if the secret is not set."""
+        return str(self._attempt.ask("secret", name)["value"])
+
     def id(self, table: str) -> str:
         """A new key for the table, in the cohort of the call."""
         return str(self._attempt.ask("id", table)["key"])
@@ -456,13 +512,12 @@ def _fingerprint(function: Any) -> str:
 class Flow:
     """A workflow. Each attempt must await the same operations in the same order.
 
-    Operations run one at a time, even under `asyncio.gather`. An exception within a step ends the
-    call, even if the workflow catches it. `time` and `key` are as in `Db`.
+    Operations run one at a time, even under `asyncio.gather`. `time`, `key` and `caller` are as
+    in `Db`.
     """
 
     def __init__(self, attempt: _Attempt) -> None:
-        self.time = attempt.time
-        self.key = attempt.key
+        self.time, self.key, self.caller = attempt.time, attempt.key, attempt.caller
         self._attempt = attempt
         self._lock = asyncio.Lock()
         self._steps = 0
@@ -479,25 +534,39 @@ class Flow:
     @contextlib.asynccontextmanager
     async def _turn(self) -> AsyncIterator[None]:
         if _in_step.get():
-            raise RuntimeError("within a step, a workflow can only use flow.fetch and flow.log")
+            raise _Misuse("within a step, only flow.fetch, flow.secret and flow.log are allowed")
         async with self._lock:
             # A skipped step must let other tasks queue up, as a step that waits does. Otherwise the
             # branches of a `gather` would run in a different order when the workflow is replayed.
             await asyncio.sleep(0)
             yield
 
-    async def step(self, name: str, function: Callable[[], Any]) -> Any:
+    async def step(
+        self,
+        name: str,
+        function: Callable[[], Any],
+        *,
+        attempts: int | None = None,
+        delay: str | None = None,
+        max_delay: str | None = None,
+    ) -> Any:
         """Runs `function`, which may be async, until it succeeds once.
 
         The result is stored as JSON or bytes, and is returned in that form even on the first run.
+        The `delay` between attempts (default "100ms") quadruples up to `max_delay` ("5m"). Raises
+        `StepFailed` after `attempts` failures (8), or `Refused` as soon as `function` raises it.
         """
+        retry = _present(attempts=attempts, delay=delay, maxDelay=max_delay)
         async with self._turn():
             self._steps += 1
+            response = self._attempt.ask("step", name, retry=retry or None)
+            if "error" in response:
+                detail, status = response["error"], response.get("status")
+                raise Refused(status, detail) if status else StepFailed(detail, name)
+            if response.get("done"):
+                return _unpack(response)
             outside = _in_step.set(True)
             try:
-                response = self._attempt.ask("step", name)
-                if response.get("done"):
-                    return _unpack(response)
                 result = function()
                 if inspect.isawaitable(result):
                     result = await result
@@ -509,15 +578,22 @@ class Flow:
                 raise _Over from None
             finally:
                 _in_step.reset(outside)
+                self._attempt.fetch_failed = False
 
-    async def transaction(self, function: Callable[[Db], Any], *, name: str | None = None) -> Any:
-        """Runs `function` as a transactional step, passing it a `Db`.
+    async def transaction(
+        self, function: Callable[[Db], Any], *, name: str | None = None, **retry: Any
+    ) -> Any:
+        """Runs `function` as a transactional step, passing it a `Db`. `retry` is as for `step`.
 
         Without a `name`, the names and strings in the function's code identify the step. Changing
         them fails workflows that have already completed the step.
         """
         name = name or f"transaction {_fingerprint(function)}"
-        return await self.step(name, lambda: Db(self._attempt, self._steps)._run(function))
+        return await self.step(name, lambda: Db(self._attempt, self._steps)._run(function), **retry)
+
+    def secret(self, name: str) -> str:
+        """As `Db.secret`. This is not a step, and may be used anywhere in the workflow."""
+        return str(self._attempt.ask("secret", name)["value"])
 
     async def fetch(
         self,
@@ -529,7 +605,7 @@ class Flow:
     ) -> Response:
         """Sends an HTTP request via the peer, within a step. Defaults to POST if given a body."""
         if not _in_step.get():
-            raise RuntimeError("flow.fetch works only within flow.step")
+            raise _Misuse("flow.fetch works only within flow.step")
         method = method or ("GET" if body is None else "POST")
         question = _present(url=url, method=method, headers=dict(headers) if headers else None)
         if body is not None:

@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import re
 import threading
 from http.server import BaseHTTPRequestHandler, HTTPServer
 
@@ -85,7 +86,8 @@ def test_transactions_commit_refuse_fail_and_outlive_the_peer():
     assert bodies[4:6] == [get, {"refuse": 409, "detail": "too few", "log": ["left 0"]}]
     assert bodies[6:13] == [get, None, get, None, None, None, get]
     assert bodies[13]["error"].startswith("test_app_protocol.py:")
-    assert bodies[13]["error"].endswith("no table")
+    assert bodies[13]["error"].splitlines()[0].endswith("no table")
+    assert bodies[13]["bug"]
     assert bodies[14:] == [None]
 
 
@@ -106,7 +108,7 @@ def test_bytes_keep_their_type():
     assert bodies[3] == {"replies": [{"value": "é"}, {"base64": "AAE=", "contentType": "a/b"}]}
 
 
-def test_a_workflow_skips_steps_and_cannot_catch_their_failures():
+def test_a_workflow_skips_steps_and_cannot_catch_a_failed_attempt():
     app = skein_app.App("shop")
 
     @app.handler
@@ -137,6 +139,87 @@ def test_a_workflow_skips_steps_and_cannot_catch_their_failures():
         {"call": {"name": "x@y", "value": None}},
         {"reply": 9},
     ]
+
+
+def test_a_handler_has_its_caller_secrets_and_indexes():
+    app = skein_app.App("shop")
+
+    @app.handler
+    def find(email, db):
+        rows = db.query("users", "email", email)
+        db.query("users", "age", start=0, end=1.5, limit=2, reverse=True, phantoms="allowed")
+        return [db.caller, db.secret("KEY"), rows]
+
+    by_user = call("find", "")
+    by_user[1]["Caller"] = "bj%C3%B8rn"
+    responses = {"rows": [{"key": "k", "value": 1}]}, {"rows": []}, {"value": "s"}
+    bodies = serve(app, by_user, *responses, call("find", False), *responses)
+    options = {"from": 0, "to": 1.5, "limit": 2, "reverse": True, "phantoms": "allowed"}
+    assert bodies[2:6] == [
+        {"query": {"table": "users", "index": "email", "is": ""}},
+        {"query": {"table": "users", "index": "age", **options}},
+        {"secret": "KEY"},
+        {"reply": ["bjørn", "s", [["k", 1]]]},
+    ]
+    assert bodies[9]["reply"][0] is None
+
+    reports = serve(app, *[call("find", it) for it in (None, float("nan"), {}, ["a"])])[2:]
+    assert [it["bug"] and "TypeError: a query" in it["error"] for it in reports] == [True] * 4
+
+
+def test_a_workflow_catches_the_final_failure_of_a_step():
+    app = skein_app.App("shop")
+
+    @app.handler
+    async def pay(_, flow):
+        try:
+            await flow.step("charge", pytest.fail, attempts=2, delay="1s", max_delay="2s")
+        except (skein_app.StepFailed, skein_app.Refused) as error:
+            flow.log(error.status or error.step, flow.secret("KEY"), flow.caller)
+            await flow.transaction(lambda db: None, name="undo", attempts=1)
+            raise
+
+    failed, refused = (
+        serve(app, call("pay", 0), failure, {"value": "s"}, {}, {})[2:]
+        for failure in ({"error": "down"}, {"error": "declined", "status": 402})
+    )
+    assert failed[:4] == [
+        {"step": "charge", "retry": {"attempts": 2, "delay": "1s", "maxDelay": "2s"}},
+        {"secret": "KEY"},
+        {"step": "undo", "retry": {"attempts": 1}, "log": ["charge s None"]},
+        {"done": {}},
+    ]
+    assert "StepFailed: down" in failed[4]["error"] and "bug" not in failed[4]
+    assert refused[4] == {"refuse": 402, "detail": "declined"}
+
+
+@pytest.mark.parametrize(
+    "response, is_bug",
+    [
+        ({"status": 200}, True),
+        ({"status": 503}, False),
+        ({"error": "timeout"}, False),
+        ({"error": "not allowed", "invalid": True}, True),
+    ],
+)
+def test_an_error_has_a_stack_and_is_no_bug_after_a_failed_fetch(response, is_bug):
+    app = skein_app.App("shop")
+
+    @app.handler
+    async def ship(_, flow):
+        async def label():
+            return (await flow.fetch("https://a/")).body["label"]
+
+        async def outer():
+            return await label()
+
+        await flow.step("earlier", lambda: flow.fetch("https://a/"))
+        await flow.step("label", outer)
+
+    report = serve(app, call("ship", 0), {}, {"status": 500}, {}, {}, response)[-1]
+    assert report.get("bug", False) == is_bug
+    stack = re.findall(r"\n    at (\w+) \(test_app_protocol.py:\d+:\d+\)", report["error"])
+    assert stack == ["label", "outer"]
 
 
 def test_branches_ask_in_the_same_order_when_steps_are_skipped():

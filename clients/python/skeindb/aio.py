@@ -420,8 +420,9 @@ class Table(TypedTable[V]):
         batches = await asyncio.to_thread(
             bulk.prepare, self, frames.rows_of(frame, key, value), expires, job
         )
+        resolved = await self._client._do(bulk.resolve_job, self, job)
         for it in batches:
-            await self._client._do(bulk.write, self, it, job)
+            await self._client._do(bulk.write, it, resolved)
         return sum(len(it.keys) for it in batches)
 
     async def create_index(

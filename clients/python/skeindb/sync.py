@@ -445,8 +445,9 @@ class Table(TypedTable[V]):
         from . import frames
 
         batches = bulk.prepare(self, frames.rows_of(frame, key, value), expires, job)
+        resolved = self._client._do(bulk.resolve_job, self, job)
         for it in batches:
-            self._client._do(bulk.write, self, it, job)
+            self._client._do(bulk.write, it, resolved)
         return sum(len(it.keys) for it in batches)
 
     def create_index(self, name: str, pointer: str | None = None, *, unique: bool = False) -> None:

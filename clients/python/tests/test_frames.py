@@ -4,6 +4,7 @@ import pickle
 from dataclasses import dataclass, field
 from datetime import datetime, timezone
 from decimal import Decimal
+from unittest.mock import Mock
 from uuid import UUID, uuid4
 
 import pytest
@@ -209,6 +210,15 @@ def test_a_job_fills_a_table_that_another_client_has_recreated(solo, db):
             other.create_table(table.name)
             assert table.write_frame(pa.table({"key": ["a"]}), job="load") == table.count() == 1
             other.drop_table(table.name)
+
+
+@in_both
+async def test_a_job_looks_up_its_table_once(connect, solo, db, monkeypatch):
+    own = (await connect(solo.http)).table(db.create_table(f"t{uuid4().hex}").name)
+    monkeypatch.setattr(bulk, "BATCH_ROWS", 1)
+    monkeypatch.setattr(bulk, "Topology", topology := Mock(wraps=bulk.Topology))
+    assert await done(own.write_frame(pa.table({"key": list("abc")}), job="load")) == 3
+    assert topology.call_count == 1
 
 
 def test_a_frame_stores_the_output_of_the_model(db, table):

@@ -75,34 +75,40 @@ def prepare(
     return [EncodedBatch(b"[%s]" % b",".join(ops.pop(key) for key in it), it) for it in batches]
 
 
-def _table_id(peers: Peers, table: TableName, deadline: float) -> Steps[int | str]:
-    """Asks a peer, because the cached topology may predate the table's recreation."""
+class Job(NamedTuple):
+    name: str
+    table_id: int | str
+
+
+def resolve_job(
+    peers: Peers, table: TableName, name: str | None, deadline: float
+) -> Steps[Job | None]:
+    """Asks a peer for the table's ID, because the cached topology may predate its recreation."""
+    if name is None:
+        return None
     if table._id is not None:
-        return table._id
+        return Job(name, table._id)
     response = yield from requests.run(peers, Call("GET", "/flock"), None, deadline)
     if response.status != 200:
         raise response.error()
     try:
         # An unlisted name is either an ID in text form, or one that the write will reject.
-        return Topology(json.loads(response.body)).tables.get(table.name, table.name)
+        return Job(name, Topology(json.loads(response.body)).tables.get(table.name, table.name))
     except MALFORMED as why:
         raise Unusable(f"a peer sent an invalid topology: {why!r}") from None
 
 
-def write(
-    peers: Peers, table: TableName, batch: EncodedBatch, job: str | None, deadline: float
-) -> Steps[None]:
+def write(peers: Peers, batch: EncodedBatch, job: Job | None, deadline: float) -> Steps[None]:
     from hashlib import sha256
 
     call, backoff = Call("POST", "/batch-write", "", batch.body), requests.Backoff()
     if job is None:
         yield from requests.write(peers, call, None, deadline)
         return
-    table_id = yield from _table_id(peers, table, deadline)
     keys = [key_text(key) for key in batch.keys]
     # An aborted ID stays aborted, so every retry of the task follows the same sequence of IDs.
     for attempt in itertools.count():
-        id = sha256(json.dumps([attempt, job, table_id, keys]).encode()).hexdigest()
+        id = sha256(json.dumps([attempt, job.name, job.table_id, keys]).encode()).hexdigest()
         try:
             yield from requests.write(peers, call, None, deadline, id)
             return
@@ -110,7 +116,7 @@ def write(
             if error.kind != "transaction-id-reused":
                 raise
             detail = (
-                f"job {job!r} has already sent the keys from {keys[0]!r} to {keys[-1]!r} with "
+                f"job {job.name!r} has already sent the keys from {keys[0]!r} to {keys[-1]!r} with "
                 "different values or a different expiry; use a new job name"
             )
             raise Refused(error.status, error.kind, detail, error.request_id) from None

@@ -8,6 +8,7 @@ import shutil
 import subprocess
 import sysconfig
 import tempfile
+from collections.abc import Mapping
 from contextlib import ExitStack
 from pathlib import Path
 from time import monotonic, sleep
@@ -74,7 +75,23 @@ class Server:
             self.url = f"http://{addresses['http']}"
             """The URL of the data port, for `connect` and the command line's `--url`."""
             self.admin_url = f"http://{addresses['admin']}"
+            self._env = {**env, "SKEIN_URL": self.url, "SKEIN_DIR": str(folder / "data")}
             self._cleanup = cleanup.pop_all()
+
+    def deploy(
+        self, file: str | Path, *, name: str | None = None, secrets: Mapping[str, str] | None = None
+    ) -> None:
+        """Deploys an app and sets its secrets. `name` defaults to the file's stem."""
+        name = name or Path(file).stem
+        self._app_command("deploy", str(file), "--name", name)
+        for secret, value in (secrets or {}).items():
+            self._app_command("secret", "set", name, secret, stdin=value)
+
+    def _app_command(self, *words: str, stdin: str = "") -> None:
+        command = [self.binary, "app", *words]
+        result = subprocess.run(command, env=self._env, input=stdin.encode(), capture_output=True)
+        if result.returncode != 0:
+            raise Invalid("app", result.stderr.decode().strip())
 
     def __enter__(self) -> Server:
         return self

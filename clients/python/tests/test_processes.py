@@ -84,9 +84,7 @@ def test_both_shells_have_the_same_methods():
 def test_the_examples_of_the_readme_run(skein_server, tmp_path):
     pytest.importorskip("polars")
     (app := tmp_path / "greeter.js").write_text("export const greet = (it) => `Hello, ${it.name}`")
-    subprocess.run(
-        [skein_server.binary, "app", "deploy", app, "--url", skein_server.url], check=True
-    )
+    skein_server.deploy(app)
     readme = (Path(__file__).parents[1] / "README.md").read_text()
     blocks = [it for it in re.findall(r"```python\n(.*?)```", readme, re.S) if "spark" not in it]
     assert 5 <= len(blocks)

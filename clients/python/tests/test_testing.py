@@ -21,8 +21,8 @@ def assert_gone(url, folder):
     assert not list(folder.iterdir())
 
 
-@pytest.mark.parametrize("repetition", range(2))
-def test_each_test_has_an_empty_server(skein_db, repetition):
+@pytest.mark.parametrize("run", range(2))
+def test_each_test_has_an_empty_server(skein_db, run):
     assert skein_db.create_table("counts").add("n") == 1
 
 
@@ -79,6 +79,16 @@ def test_the_readme_fixture_applies_a_schema_and_deploys_an_app(tmp_path):
     (tmp_path / "app.schema").write_text("table users { unique: email; };")
     (tmp_path / "greeter.js").write_text("export const greet = (it) => `Hello, ${it.name}`")
     subprocess.run([sys.executable, "-m", "pytest", "-q"], cwd=tmp_path, check=True)
+
+
+def test_an_app_is_deployed_with_its_secrets(skein_server, skein_db, tmp_path):
+    app = tmp_path / "vault.js"
+    app.write_text("export const matches = (text, db) => text === db.secret('KEY')")
+    skein_server.deploy(app, secrets={"KEY": "open sesame"})
+    assert skein_db.call("vault", "matches", "open sesame") is True
+    app.write_text("export const")
+    with pytest.raises(skeindb.Invalid, match="SyntaxError"):
+        skein_server.deploy(app)
 
 
 def test_the_disk_reserve_is_zero_unless_a_flag_sets_it():

@@ -1,13 +1,23 @@
 // A throw-away server on free loopback ports, with its data in a temporary directory. Node only.
 
 import { execFile, spawn } from "node:child_process";
-import { mkdtempSync, readFileSync, rmSync } from "node:fs";
+import { randomUUID } from "node:crypto";
+import { mkdtempSync, readFileSync, rmSync, writeFileSync } from "node:fs";
 import { createRequire } from "node:module";
 import { tmpdir } from "node:os";
-import { join } from "node:path";
+import { join, parse } from "node:path";
 import { promisify } from "node:util";
-import { Unavailable } from "./errors.js";
+import { Invalid, Unavailable } from "./errors.js";
+import { checkOptions } from "./values.js";
 import { now, sleep } from "./waiting.js";
+
+/**
+ * @typedef {object} DeployOptions
+ * @property {string} [name] The app's name; by default, the file's name without its extension.
+ * @property {Record<string, string>} [secrets] The app's secrets, by name.
+ * @property {{fetch?: string[], history?: boolean}} [allow] Replaces the app's `allow` export, for
+ *   example to reach a mock on a free port. Requires esbuild.
+ */
 
 /**
  * @typedef {object} TestServer
@@ -15,6 +25,8 @@ import { now, sleep } from "./waiting.js";
  * @property {string} adminUrl The URL of the admin port.
  * @property {(...args: string[]) => Promise<string>} command Runs a `skein` command against this
  *   server, and returns its output.
+ * @property {(file: string, options?: DeployOptions) => Promise<void>} deploy Deploys an app as
+ *   `skein app deploy` does, and sets its secrets.
  * @property {() => Promise<void>} stop Stops the server and deletes its data.
  */
 
@@ -52,6 +64,33 @@ function readAddresses(file) {
   }
 }
 
+/**
+ * @param {TestServer["command"]} command @param {string} adminUrl @param {string} file
+ * @param {DeployOptions} options
+ */
+async function deployApp(command, adminUrl, file, options = {}) {
+  checkOptions(options, "name", "secrets", "allow");
+  const { dir, base, name: stem } = parse(file);
+  const { name = stem, secrets = {}, allow } = options;
+  // The wrapper must be in the app's project, which provides esbuild and the root of source paths.
+  const wrapper = allow && join(dir, `.skein-${randomUUID()}.js`);
+  try {
+    if (wrapper) {
+      const [source, value] = [`./${base}`, allow].map((it) => JSON.stringify(it));
+      writeFileSync(wrapper, `export * from ${source}; export const allow = ${value};`);
+    }
+    await command("app", "deploy", wrapper ?? file, "--name", name);
+  } finally {
+    if (wrapper) rmSync(wrapper, { force: true });
+  }
+  for (const [secret, body] of Object.entries(secrets)) {
+    const url = `${adminUrl}/admin/apps/${name}/secrets?name=${encodeURIComponent(secret)}`;
+    const response = await fetch(url, { method: "PUT", body });
+    const text = await response.text();
+    if (!response.ok) throw new Invalid(`cannot set the secret ${secret}: ${text}`);
+  }
+}
+
 /** @returns {Promise<TestServer>} */
 export async function startServer() {
   const [program, folder] = [findProgram(), mkdtempSync(join(tmpdir(), "skeindb-"))];
@@ -83,7 +122,7 @@ export async function startServer() {
     const options = { env: { ...env, SKEIN_URL: url, SKEIN_DIR: data } };
     /** @param {string[]} words */
     const command = async (...words) => (await promisify(execFile)(program, words, options)).stdout;
-    return { url, adminUrl, command, stop };
+    return { url, adminUrl, command, deploy: deployApp.bind(null, command, adminUrl), stop };
   }
   await stop();
   throw new Unavailable(

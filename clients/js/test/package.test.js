@@ -1,8 +1,16 @@
-// The packed tarball: its form, its types, the examples of the README, and the shop example.
+// The packed tarball: its form, its types, and the examples that use it.
 
 import assert from "node:assert/strict";
 import { spawn, spawnSync } from "node:child_process";
-import { cpSync, mkdirSync, readFileSync, readdirSync, symlinkSync, writeFileSync } from "node:fs";
+import {
+  cpSync,
+  existsSync,
+  mkdirSync,
+  readFileSync,
+  readdirSync,
+  symlinkSync,
+  writeFileSync,
+} from "node:fs";
 import { basename, dirname } from "node:path";
 import { createInterface } from "node:readline";
 import { test } from "node:test";
@@ -11,6 +19,7 @@ import { solo } from "./peers.js";
 const root = `${import.meta.dirname}/..`;
 const examples = `${root}/../../examples`;
 const read = (path) => readFileSync(path, "utf8");
+const filter = (path) => !["node_modules", "dist"].includes(basename(path));
 
 function readmeCode(language) {
   const blocks = [...read(`${root}/README.md`).matchAll(/^```(\w+)\n(.*?)^```/gms)];
@@ -46,7 +55,7 @@ test("the packed tarball", async (t) => {
     const [source, target] = [root, folder].map((it) => `${it}/node_modules/${module}`);
     assert.equal(JSON.parse(read(`${source}/package.json`)).version, version, module);
     mkdirSync(dirname(target), { recursive: true });
-    symlinkSync(source, target);
+    if (!existsSync(target)) symlinkSync(source, target);
   };
   link("zod", zod);
 
@@ -65,7 +74,6 @@ test("the packed tarball", async (t) => {
   await t.test("runs the shop, and its tests in Vitest", async (t) => {
     for (const [module, version] of Object.entries(others)) link(module, version);
     const cwd = `${folder}/shop`;
-    const filter = (path) => !["node_modules", "dist"].includes(basename(path));
     cpSync(`${examples}/shop-typescript`, cwd, { recursive: true, filter });
     assert.ok((read(`${cwd}/shop.ts`) + read(`${cwd}/main.ts`)).split("\n").length < 100);
     writeFileSync(`${cwd}/readme.test.ts`, readmeCode("ts"));
@@ -78,5 +86,26 @@ test("the packed tarball", async (t) => {
     t.after(() => shop.kill());
     const { value: line } = await createInterface(shop.stdout)[Symbol.asyncIterator]().next();
     assert.equal((await fetch(`${line.split(" ").pop()}/orders`)).status, 401);
+  });
+
+  await t.test("has app types that need neither Node nor the DOM", () => {
+    cpSync(`${root}/test/app-types.ts`, `${folder}/app-types.ts`);
+    const options = ["--strict", "--noEmit", "--module", "nodenext", "--skipDefaultLibCheck"];
+    run("tsc", [...options, "--lib", "es2023", "--types", "skeindb/app/globals", "app-types.ts"]);
+  });
+
+  await t.test("runs the tests of the checkout app and of the guide to apps", () => {
+    const cwd = `${folder}/checkout`;
+    cpSync(`${examples}/apps/checkout`, cwd, { recursive: true, filter });
+    const { dependencies, devDependencies } = JSON.parse(read(`${cwd}/package.json`));
+    const { skeindb, ...modules } = { ...dependencies, ...devDependencies };
+    assert.equal(basename(skeindb), name);
+    for (const [module, version] of Object.entries(modules)) link(module, version);
+    const guide = read(`${root}/../../docs/apps/development.md`);
+    for (const [, file, code] of guide.matchAll(/^```ts\n\/\/ (\S+)\n(.*?)^```/gms)) {
+      writeFileSync(`${cwd}/${file}`, code);
+    }
+    assert.match(run("npm", ["test"], cwd), /Test Files +2 passed/);
+    assert.deepEqual(readdirSync(cwd).filter((it) => it.startsWith(".skein-")), []);
   });
 });

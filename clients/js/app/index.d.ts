@@ -1,0 +1,211 @@
+// Types for app handlers. This module has no code, so import it with `import type`.
+
+/// <reference path="./built-ins.d.ts" />
+
+/** A row key. A number stands for its decimal text. */
+export type Key = string | number | bigint | Uint8Array;
+/** A duration with a unit, such as `"100ms"` or `"3d"`. */
+export type Duration = string;
+/** A binary value, with its media type. */
+export type Bytes = Uint8Array & { contentType?: string };
+export type IndexValue = string | number | boolean;
+
+/** A row from a scan or a query. For keys that are not UTF-8, add `Uint8Array` to K. */
+export interface Row<T = unknown, K = string> {
+  key: K;
+  value: T;
+}
+
+export interface ContentOptions {
+  /** The media type, for a value that is not JSON. */
+  contentType?: string;
+}
+
+export interface WriteOptions extends ContentOptions {
+  /** The row's TTL. */
+  expiresIn?: Duration;
+}
+
+export interface CallOptions extends ContentOptions {
+  /** Calls and events with the same handler and key run one at a time. */
+  key?: Key;
+}
+
+export interface EmitOptions extends CallOptions {
+  in?: Duration;
+  /** A number is in microseconds since the Unix epoch. */
+  at?: Date | number;
+}
+
+export interface ScanOptions {
+  /** Required in a transaction that writes, except for an `is` query on a unique index. */
+  phantoms?: "allowed";
+}
+
+export interface QueryOptions extends ScanOptions {
+  limit?: number;
+  reverse?: boolean;
+}
+
+/** The properties and methods that transactions and workflows have in common. */
+export interface Context {
+  /** The key of the call or event. A key that is not UTF-8 is a `Uint8Array`. */
+  readonly key: string | Uint8Array | undefined;
+  /** The call's timestamp, in microseconds since the Unix epoch; the same on every attempt. */
+  readonly time: number;
+  /** The calling user or emitting app. Absent for triggers, schedules and cells without users. */
+  readonly caller: string | undefined;
+  /** Returns one of the app's secrets, or throws if the secret is not set. */
+  secret(name: string): string;
+  /** Writes a line to `skein app log`. */
+  log(...values: unknown[]): void;
+}
+
+/** A transaction: the second argument of a plain function. Values are not checked against `T`. */
+export interface Db extends Context {
+  get<T = unknown>(table: string, key: Key): T | undefined;
+  put(table: string, key: Key, value: {} | null, options?: WriteOptions): void;
+  /** Like `put`, but rejects the call with 409 if the row exists. */
+  create(table: string, key: Key, value: {} | null, options?: WriteOptions): void;
+  delete(table: string, key: Key): void;
+  /** Returns a new key in the same cohort (shard) as the call. */
+  id(table: string): string;
+  /** Reads a key range. Without a limit, it fails if there are more than 1,000 rows. */
+  scan<T = unknown, K = string>(
+    table: string,
+    from?: string | number | null,
+    to?: string | number | null,
+    limit?: number | null,
+    options?: ScanOptions,
+  ): Row<T, K>[];
+  /** Finds the rows whose indexed field has the value `is`. */
+  query<T = unknown, K = string>(
+    table: string,
+    index: string,
+    options: QueryOptions & { is: IndexValue },
+  ): Row<T, K>[];
+  /** Finds the rows whose indexed field is between `from` (inclusive) and `to` (exclusive). */
+  query<T = unknown, K = string>(
+    table: string,
+    index: string,
+    options?: QueryOptions & { from?: IndexValue; to?: IndexValue },
+  ): Row<T, K>[];
+  /** Sends an event if the transaction commits. */
+  emit(name: string, data?: unknown, options?: EmitOptions): void;
+  /** Adds a part to the response. */
+  reply(data: {} | null, options?: ContentOptions): void;
+  /** A number in [0, 1) that is the same on every attempt. Not suitable for secrets. */
+  random(): number;
+}
+
+export interface RetryOptions {
+  /** The maximum number of attempts; 8 by default. */
+  attempts?: number;
+  /** The first delay, which quadruples with each retry; `"100ms"` by default. */
+  delay?: Duration;
+  /** The longest delay; `"5m"` by default. */
+  maxDelay?: Duration;
+}
+
+export interface FetchOptions {
+  /** By default, POST if there is a body, and otherwise GET. */
+  method?: string;
+  headers?: Record<string, string>;
+  /** Text, bytes, or a value to send as JSON. */
+  body?: unknown;
+}
+
+export interface FetchResponse<T = unknown> {
+  status: number;
+  headers: Record<string, string | undefined>;
+  /** Parsed JSON, text or bytes, depending on the media type. */
+  body: T;
+}
+
+/** The body of a transactional step, which cannot be `async`. */
+export type Transaction<T> = (db: Db) => T extends PromiseLike<unknown> ? never : T;
+
+/** A workflow: the second argument of an `async` function. */
+export interface Flow extends Context {
+  /**
+   * Runs `f` until it succeeds, and records its result, which must be JSON or bytes. Rejects with
+   * `StepFailed` after the last attempt, or with a `Refusal` if `f` calls `refuse`.
+   */
+  step<T>(name: string, f: () => T | PromiseLike<T>, options?: RetryOptions): Promise<T>;
+  /** Runs a transaction as a step. */
+  transaction<T>(name: string, f: Transaction<T>, options?: RetryOptions): Promise<T>;
+  transaction<T>(f: Transaction<T>, options?: RetryOptions): Promise<T>;
+  /** Sends an HTTP request to a host in `allow.fetch`. Allowed only within `step`. */
+  fetch<T = unknown>(
+    url: string | { href: string },
+    options?: FetchOptions,
+  ): Promise<FetchResponse<T>>;
+  /** Calls `"app@handler"`, and returns its reply or replies. */
+  call<T = unknown>(name: string, data?: unknown, options?: CallOptions): Promise<T>;
+  sleep(duration: Duration): Promise<void>;
+  /** Responds to the caller while the workflow continues. */
+  finish(reply?: unknown, options?: ContentOptions): Promise<void>;
+}
+
+/** The error that `refuse` throws. */
+export interface Refusal extends Error {
+  name: "Refusal";
+  status: number;
+}
+
+/** The error of a step that has used up its attempts. */
+export interface StepFailed extends Error {
+  name: "StepFailed";
+  step: string;
+}
+
+/** The input of a trigger. A trigger with `batch` receives an array of changes. */
+export interface Change<T = unknown> {
+  table: string;
+  /** A key that is not UTF-8 is in `keyBase64` instead. */
+  key: string;
+  keyBase64?: string;
+  /** The write's timestamp, in microseconds since the Unix epoch. */
+  time: number;
+  /** Absent if the row was deleted, or if its value is binary, too large or `gone`. */
+  value?: T;
+  deleted?: true;
+  expired?: true;
+  /** This version is no longer in the table's history. */
+  gone?: true;
+  base64?: string;
+  contentType?: string;
+  /** The size in bytes of a value over 16 MiB. */
+  size?: number;
+}
+
+/** The input of a scheduled handler. */
+export interface Tick {
+  /** Microseconds since the Unix epoch. */
+  time: number;
+}
+
+export type Source =
+  | `${"table" | "every" | "daily"} ${string}`
+  | `${string}@${string}`
+  | `${string} ${string} ${string} ${string} ${string}`;
+
+/** The `on` export: each handler's event sources. */
+export type On = Record<string, Source | readonly Source[]>;
+
+/** The `allow` export. */
+export interface Allow {
+  /** The hosts that `flow.fetch` may reach, each with an optional port. */
+  fetch?: readonly string[];
+  /** Lets any caller run handlers at an earlier timestamp. */
+  history?: boolean;
+}
+
+/** The `limits` export. */
+export interface Limits {
+  cpuMillis?: number;
+  memoryBytes?: number;
+  workerSeconds?: number;
+  runEvents?: number;
+  waitingEvents?: number;
+}

@@ -21,8 +21,8 @@ function parse<T>(schema: z.ZodMiniType<T>, input: unknown): T {
   return result.success ? result.data : refuse(400, z.prettifyError(result.error));
 }
 
-// This keeps the tests fast. Use at least 600,000 iterations for real passwords.
-const ITERATIONS = 10_000;
+// The minimum that OWASP recommends for PBKDF2 with SHA-256.
+const ITERATIONS = 600_000;
 const hashPassword = (password: string, salt: string) =>
   pbkdf2("SHA-256", password, salt, ITERATIONS, 32).toHex();
 const sessionKey = (token: string) => digest("SHA-256", token).toHex();

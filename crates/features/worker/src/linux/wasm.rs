@@ -20,7 +20,7 @@ const TABLE_ELEMENTS_MAX: usize = 100_000;
 
 /// Requests that reset a workflow's CPU time budget.
 const BETWEEN_STEPS: [&str; 5] = ["step", "done", "sleep", "call", "finish"];
-const WITHIN_STEPS: [&str; 4] = ["get", "scan", "id", "fetch"];
+const WITHIN_STEPS: [&str; 6] = ["get", "scan", "query", "id", "secret", "fetch"];
 
 /// The state used by the imported functions.
 struct Exchange {

@@ -195,7 +195,7 @@ impl Judge<'_> {
                     |it: &RowWrite<'_>| self.stage.plan.forgets && it.is_divergent && it.value.is_none();
                 ensure!(
                     !self.stage.regions[write.of.region].exists.get()
-                        || self.is_overwritten_at_home(row, write)
+                        || self.is_overwritten(row, write)
                         || writes[at..]
                             .iter()
                             .any(|it| listed(it).is_some() || is_gone(it) || it.of.is_adopted),
@@ -206,13 +206,15 @@ impl Judge<'_> {
         Ok(())
     }
 
-    /// Whether a client in the originating cell has overwritten the write. After a failover, a cell
-    /// accepts writes before it has adopted its divergent writes.
-    fn is_overwritten_at_home(&self, row: &Row, write: &RowWrite<'_>) -> bool {
-        let home = self.cells.iter().find(|it| it.region == write.of.region);
-        let versions = home.and_then(|it| it.versions.as_ref()?.get(row)).map_or(&[][..], Vec::as_slice);
-        versions.windows(2).any(|pair| {
-            pair[0].origin == write.origin && pair[1].origin == Origin { time: pair[1].time, ..write.origin }
+    /// Whether a client has overwritten the write in a cell that held it. After a failover, a cell
+    /// accepts writes before it has adopted its divergent writes. A write can also become divergent
+    /// after a switchover, if a third cell takes over that has only the second writer's rows.
+    fn is_overwritten(&self, row: &Row, write: &RowWrite<'_>) -> bool {
+        self.cells.iter().any(|cell| {
+            let site = self.stage.regions[cell.region].site.get();
+            let is_local = |it: &Held| Some(it.origin.site) == site && it.origin.time == it.time;
+            let versions = cell.versions.as_ref().and_then(|it| it.get(row)).map_or(&[][..], Vec::as_slice);
+            versions.windows(2).any(|pair| pair[0].origin == write.origin && is_local(&pair[1]))
         })
     }
 

@@ -10,7 +10,7 @@ use super::coverage::Coverage;
 use super::messages::SourceState;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
-use skein_catalog::geo::group::GeoGroup;
+use skein_catalog::geo::group::{GeoGroup, GeoRange};
 use skein_catalog::geo::watermarks::Watermarks;
 use skein_model::planted::{self, Bug};
 use skein_model::{Origin, SiteId, TableId, Ttl, TxClock};
@@ -188,6 +188,12 @@ impl RangeSync {
     /// Whether the other cell has left the group.
     pub(crate) fn is_orphaned(&self, group: &GeoGroup) -> bool {
         !group.document.cells.contains_key(&self.source)
+    }
+
+    /// Whether the cleaning or the recovery for which this sync was started has ended.
+    pub(crate) fn is_obsolete(&self, group: &GeoGroup, range: &GeoRange) -> bool {
+        self.cleans.is_some() && self.cleans != range.cleaning
+            || self.recovers && !group.recovers_from(range, &self.source)
     }
 
     /// Counts a row that the second pass must delete.

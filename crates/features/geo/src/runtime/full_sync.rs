@@ -2,6 +2,7 @@
 
 use super::link::{GeoLink, TURN};
 use super::progress::{GeoProgress, ProgressKey, ProgressRow};
+use super::runner::GeoRun;
 use super::source::CHUNK_BYTES;
 use super::{GeoError, copied_scan};
 use crate::rules::coverage::Coverage;
@@ -108,7 +109,7 @@ impl GeoLink<'_> {
             _ if !(is_needed || is_anti_entropy_due) => {
                 // No other link would replace a sync that this link can no longer resume.
                 if let Some(obsolete) = earlier.filter(|it| it.source == self.source) {
-                    self.abandon(group, range, &obsolete, progress_row.without_value().op()).await?;
+                    self.run.discard(group, range, &obsolete, progress_row).await?;
                 }
                 self.run.end_full_sync(self.source, position);
                 return Ok(None);
@@ -156,7 +157,7 @@ impl GeoLink<'_> {
         match earlier.filter(|it| (it.site, it.at) != (full_sync.site, full_sync.at)) {
             Some(replaced) => {
                 progress_row.value = Some(full_sync.clone());
-                progress_row.time = self.abandon(group, range, &replaced, progress_row.op()).await?;
+                progress_row.time = self.run.abandon(group, range, &replaced, progress_row.op()).await?;
             }
             None => self.store(&mut progress_row, &full_sync).await?,
         }
@@ -179,7 +180,7 @@ impl GeoLink<'_> {
             let Some(fetched) = fetched else {
                 // The other cell no longer has the history at that timestamp, so the full sync
                 // restarts.
-                self.abandon(group, range, &full_sync, progress_row.without_value().op()).await?;
+                self.run.abandon(group, range, &full_sync, progress_row.without_value().op()).await?;
                 return Err(GeoError::Changed);
             };
             self.record_seen(group, position, state, &fetched.rows).await?;
@@ -276,28 +277,6 @@ impl GeoLink<'_> {
         progress_row.value = Some(full_sync.clone());
         progress_row.time = Some(self.cell.commit(vec![progress_row.op()]).await?);
         Ok(())
-    }
-
-    /// Gives up an unfinished full sync. `op` replaces or deletes its progress row.
-    async fn abandon(
-        &self,
-        group: &GeoGroup,
-        range: &GeoRange,
-        full_sync: &RangeSync,
-        op: RowOp,
-    ) -> Result<Option<TxClock>, GeoError> {
-        tracing::debug!(
-            group = group.name,
-            from = full_sync.source,
-            "abandoning a full sync of {}",
-            range.share
-        );
-        let abandon = |progress: GeoProgress| {
-            let mut ops = progress.abandon(group, range.id, self.run.home.site, full_sync);
-            ops.push(op.clone());
-            Ok(ops)
-        };
-        self.run.commit_progress(group, &abandon).await
     }
 
     /// Returns `None` if the other cell no longer has history at the sync's timestamp.
@@ -413,6 +392,76 @@ impl GeoLink<'_> {
             self.cell.change_group(&group.name, change, step_deadline()).await?;
         }
         self.run.changed.notify_one();
+        Ok(())
+    }
+}
+
+impl GeoRun {
+    /// Gives up an unfinished full sync. `op` replaces or deletes its progress row.
+    async fn abandon(
+        &self,
+        group: &GeoGroup,
+        range: &GeoRange,
+        full_sync: &RangeSync,
+        op: RowOp,
+    ) -> Result<Option<TxClock>, GeoError> {
+        tracing::debug!(
+            group = group.name,
+            from = full_sync.source,
+            "abandoning a full sync of {}",
+            range.share
+        );
+        let abandon = |progress: GeoProgress| {
+            let mut ops = progress.abandon(group, range.id, self.home.site, full_sync);
+            ops.push(op.clone());
+            Ok(ops)
+        };
+        self.commit_progress(group, &abandon).await
+    }
+
+    /// Abandons a full sync that will not restart, and withdraws the approval of its deletions.
+    async fn discard(
+        &self,
+        group: &GeoGroup,
+        range: &GeoRange,
+        full_sync: &RangeSync,
+        row: ProgressRow<RangeSync>,
+    ) -> Result<(), GeoError> {
+        if range.may_delete {
+            let change = GeoChange::Synced { range: range.id, cleaned: None };
+            self.cell.change_group(&group.name, change, step_deadline()).await?;
+        }
+        self.abandon(group, range, full_sync, row.without_value().op()).await.map(drop)
+    }
+
+    /// Removes a range's full sync if it is [obsolete](RangeSync::is_obsolete). A link with an old
+    /// view of the group can store such a sync, and may never reach its source again.
+    pub(super) async fn discard_if_obsolete(
+        &self,
+        group: &GeoGroup,
+        range: &GeoRange,
+    ) -> Result<(), GeoError> {
+        let mut row: ProgressRow<RangeSync> =
+            self.cell.progress_row(group, ProgressKey::Merge(range.id), None).await?;
+        // The sync may have been started for a newer state of the group.
+        let is_current = *self.cell.group(&group.name)? == *group;
+        match row.value.take().filter(|it| is_current && it.is_obsolete(group, range)) {
+            Some(full_sync) => self.discard(group, range, &full_sync, row).await,
+            None => Ok(()),
+        }
+    }
+
+    /// Abandons the full syncs of ranges that were split. Each piece may hold rows from the sync.
+    pub(super) async fn abandon_split_syncs(&self, group: &GeoGroup) -> Result<(), GeoError> {
+        for (position, piece) in group.ranges.iter().enumerate() {
+            let Some(parent) = piece.piece_of else { continue };
+            let row: ProgressRow<RangeSync> =
+                self.cell.progress_row(group, ProgressKey::Merge(parent), None).await?;
+            let Some(full_sync) = row.value.clone() else { continue };
+            let is_last = group.ranges[position + 1..].iter().all(|it| it.piece_of != piece.piece_of);
+            self.abandon(group, piece, &full_sync, if is_last { row.without_value() } else { row }.op())
+                .await?;
+        }
         Ok(())
     }
 }

@@ -97,6 +97,11 @@ pub(super) struct Arrived {
 }
 
 impl Arrived {
+    /// See [`GeoProgress::has_uncovered_rows`].
+    pub(super) fn has_uncovered_rows(&self) -> bool {
+        self.watermark < self.abandoned
+    }
+
     /// Whether the site's cell is ready for an anti-entropy pass, given its watermarks.
     pub(super) fn is_anti_entropy_due(&self, marks: &Watermarks) -> bool {
         self.anti_entropy.is_some_and(|writes| writes.iter().all(|write| marks.cover(*write)))
@@ -169,7 +174,7 @@ impl GeoProgress {
     /// Whether an abandoned full sync may have left rows in a range that the watermarks do not
     /// cover.
     pub(super) fn has_uncovered_rows(&self, range: u64) -> bool {
-        self.0.values().map(|site| site.of(range)).any(|it| it.watermark < it.abandoned)
+        self.0.values().any(|site| site.of(range).has_uncovered_rows())
     }
 
     /// Returns operations that record how far an unfinished full sync may have progressed. Commit

@@ -253,6 +253,7 @@ fn needs_check(group: &GeoGroup, time: TxClock) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::rules::full_sync::RangeSync;
     use crate::rules::messages::{
         ChangesWanted, Copied, LinkReply, LinkRequest, LinkResponse, Links, SourceState, is_refusal, pack,
     };
@@ -305,6 +306,35 @@ mod tests {
         cell.put_group("g", serde_json::from_str(document).unwrap(), None, soon).await.unwrap();
         cell.settled_group("g", soon).await.unwrap();
         (dir, cell, forger, soon)
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_full_sync_that_cannot_resume_is_removed_while_its_source_is_down() {
+        let (_dir, cell, _, soon) = among_fakes().await;
+        let group = cell.group("g").unwrap();
+        let (range, plain) = (group.ranges[0].id, RangeSync { source: "b".into(), ..RangeSync::default() });
+        let is_stored = async || cell.full_syncs(&group, None).await.unwrap()[0].is_some();
+        for obsolete in
+            [RangeSync { cleans: Some(1), ..plain.clone() }, RangeSync { recovers: true, ..plain.clone() }]
+        {
+            cell.change_group("g", GeoChange::AllowDeletions(vec![range]), soon).await.unwrap();
+            cell.put_progress(&group, ProgressKey::Merge(range), Some(&obsolete)).await.unwrap();
+            while is_stored().await {
+                assert!(Instant::now() < soon, "{obsolete:?} remains");
+                tokio::time::sleep(Duration::from_millis(20)).await;
+            }
+            assert!(!cell.group("g").unwrap().ranges[0].may_delete);
+        }
+
+        cell.put_progress(&group, ProgressKey::Merge(range), Some(&plain)).await.unwrap();
+        let mut split = group.document.clone();
+        let pieces =
+            r#"[{"table": "t", "end": "m", "writer": "a"}, {"table": "t", "key": "m", "writer": "a"}]"#;
+        split.tables = serde_json::from_str(pieces).unwrap();
+        cell.put_group("g", split, None, soon).await.unwrap();
+        cell.settled_group("g", soon).await.unwrap();
+        assert!(!is_stored().await);
+        cell.shutdown(Duration::from_secs(5)).await;
     }
 
     #[tokio::test(flavor = "multi_thread")]

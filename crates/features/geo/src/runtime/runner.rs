@@ -110,7 +110,7 @@ impl Job for Replicate {
 
 /// The state shared by the tasks of one replication group.
 pub(super) struct GeoRun {
-    cell: Geo,
+    pub(super) cell: Geo,
     job: JobReport,
     pub(super) name: String,
     pub(super) home: Home,
@@ -179,6 +179,10 @@ impl GeoRun {
             let _priority = self.priority.lock().await;
             for _ in 0..group.document.cells.len() {
                 let ops = edit(self.cell.progress(group, None).await?)?;
+                // The progress may reflect a change to the group of which `edit` is unaware.
+                if self.cell.group(&self.name)?.fence != group.fence {
+                    break;
+                }
                 if ops.is_empty() {
                     return Ok(None);
                 }
@@ -343,6 +347,7 @@ impl GeoRun {
         let ops = markers.map(|it| RowOp::new(MARKERS, it.key(), WriteOp::Update(Marker::value()))).collect();
         let time = cell.commit(ops).await?;
         cell.inherit_progress(group).await?;
+        self.abandon_split_syncs(group).await?;
         cell.begin_recovery(self, group).await?;
         // Read the full syncs first, because completing a sync advances the watermarks.
         let (full_syncs, progress) = (cell.full_syncs(group, None).await?, cell.progress(group, None).await?);
@@ -422,6 +427,12 @@ impl GeoRun {
         let (cell, group) = (&self.cell, self.cell.group(&self.name)?);
         let (full_syncs, progress) =
             (cell.full_syncs(&group, None).await?, cell.progress(&group, None).await?);
+        for (range, full_sync) in group.ranges.iter().zip(&full_syncs) {
+            if group.fenced_at.is_some() && full_sync.as_ref().is_some_and(|it| it.is_obsolete(&group, range))
+            {
+                self.discard_if_obsolete(&group, range).await?;
+            }
+        }
         self.group_alert(AlertKind::GroupStuck, stalls.observe(&group, &full_syncs, Instant::now()));
         let status = |(source, it): (&String, &mut LinkFacts)| {
             // Pick up any full syncs that another peer started.
@@ -544,6 +555,8 @@ impl GeoRun {
             })
             .collect();
         let is_silent = !facts.answers && SILENT_AFTER <= facts.heard.elapsed();
+        let arrived = facts.state.as_ref().and_then(|state| progress.0.get(&state.site));
+        let is_torn = |range: &GeoRange| arrived.is_some_and(|it| it.of(range.id).has_uncovered_rows());
         LinkStatus {
             from: source.to_owned(),
             complete_until: complete.map(|time| time.0),
@@ -552,7 +565,7 @@ impl GeoRun {
             consistent: complete.is_some()
                 && full_syncs.is_empty()
                 && group.rollback.is_none()
-                && group.ranges.iter().all(|it| it.cleaning.is_none()),
+                && group.ranges.iter().all(|it| it.cleaning.is_none() && !is_torn(it)),
             beyond_retention: is_silent && group.document.kept_for() < away,
             waits: facts.waits.as_ref().map(|(why, _)| why.clone()),
             waits_since: facts

@@ -117,6 +117,8 @@ export interface FetchOptions {
 
 export interface FetchResponse<T = unknown> {
   status: number;
+  /** Whether the status is from 200 to 299. */
+  ok: boolean;
   headers: Record<string, string | undefined>;
   /** Parsed JSON, text or bytes, depending on the media type. */
   body: T;

@@ -12,6 +12,7 @@ const handlers = new Map()
 let openDb // the only valid `db`
 let run // the running workflow
 let ahead = {} // responses that came with the call and are still valid
+const uncaught = new Map() // rejected promises without a handler, with their reasons and steps
 const bugs = new WeakSet() // errors for requests that the host found invalid
 
 // ---- Values and keys
@@ -379,12 +380,12 @@ function packRetry(options) {
 }
 
 /** The exception for a step whose failure the host has recorded. */
-function stepFailure(step, { error, status }, origin) {
+function stepFailure(step, { error, status, index }, origin) {
   const failure = status === undefined
     ? Object.assign(new Error(error), { name: "StepFailed", step })
     : refusal(status, error)
   failure.stack = origin.stack
-  run.failures.add(failure)
+  if (index !== undefined) failure.index = index
   return failure
 }
 
@@ -414,6 +415,11 @@ function fingerprint(f) {
   }
   return fingerprints.get(source)
 }
+
+function useBody() {
+  throw new TypeError("the response of flow.fetch is already parsed; use its body property")
+}
+const RESPONSE = { json: useBody, text: useBody }
 
 class Flow {
   constructor(call) {
@@ -448,6 +454,7 @@ class Flow {
           "generate them in an earlier step",
       )
     }
+    if (headers?.[Symbol.iterator]) throw new TypeError("headers must be a plain object")
     let members = `"url":${stringify(String(url))}` + optional("headers", headers)
     members += optional("method", method ?? (body === undefined ? "GET" : "POST"))
     if (body !== undefined) {
@@ -461,7 +468,8 @@ class Flow {
     const ok = response.status >= 200 && response.status < 300
     if (!ok && !response.invalid) run.step.fetchFailed = true
     succeeded(response, response.invalid)
-    return { status: response.status, headers: response.headers, body: response.text ?? unpack(response) }
+    const content = response.text ?? unpack(response)
+    return { __proto__: RESPONSE, status: response.status, ok, headers: response.headers, body: content }
   }
 
   call(name, data, options) {
@@ -597,8 +605,13 @@ export function begin(call) {
   if (!handler) throw new Error(`the app has no handler ${call.handler}`)
   const { f, isWorkflow } = handler, data = unpack(call)
   ahead = call.ahead ?? {}
-  if (!isWorkflow) return conclude(transact(call, 0, db => f(data, db)))
-  run = { call, flow: new Flow(call), queue: [], steps: 0, failures: new Set(), uncaught: new Map() }
+  uncaught.clear()
+  if (!isWorkflow) {
+    const result = transact(call, 0, db => f(data, db))
+    throwUncaught()
+    return conclude(result)
+  }
+  run = { call, flow: new Flow(call), queue: [], steps: 0 }
   run.state = watch(() => f(data, run.flow))
 }
 
@@ -610,21 +623,27 @@ export function advance() {
   if (step) {
     if (!step.state.ended) throw new TypeError("a step awaits a promise that can never settle")
     if (step.state.failed) throw step.state.value
+    throwUncaught(step)
     const result = step.state.value === undefined ? "{}" : `{${pack(step.state.value)}}`
     succeeded(sendBetweenSteps(`"done":${result}`))
     run.step = undefined
     step.resolve(unpack(parse(result)))
   } else if (run.queue.length > 0) run.queue.shift()()
-  else if (run.uncaught.size > 0) throw run.uncaught.values().next().value
+  else if (uncaught.size > 0) throwUncaught()
   else if (state.ended) return conclude(state.value)
   else throw new TypeError("the workflow awaits a promise that can never settle")
 }
 
-/** Tracks uncaught step failures, so that a forgotten `await` cannot hide them. */
+/** Tracks unhandled rejections, so that a forgotten `await` cannot hide a failure. */
 export function trackRejection(promise, reason, handled) {
-  if (!run?.failures.has(reason)) return
-  if (handled) run.uncaught.delete(promise)
-  else run.uncaught.set(promise, reason)
+  if (handled) uncaught.delete(promise)
+  else uncaught.set(promise, { reason, step: run?.step })
+}
+
+/** Throws the first unhandled rejection, or the first that occurred in the given step. */
+function throwUncaught(step) {
+  if (uncaught.size === 0) return
+  for (const it of uncaught.values()) if (!step || it.step === step) throw it.reason
 }
 
 /** Whether the exception that ends a call is a programming error, which a retry will not cure. */

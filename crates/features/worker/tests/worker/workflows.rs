@@ -15,7 +15,7 @@ fn steps_run_once_and_are_skipped_later() {
         worker.round_trip(json!({})),
         json!({"fetch": {"url": "https://a/", "method": "POST", "value": 1}})
     );
-    let label = json!({"status": 200, "headers": {}, "body": "L"});
+    let label = json!({"status": 200, "ok": true, "headers": {}, "body": "L"});
     let report = worker.round_trip(json!({"status": 200, "headers": {}, "text": "L"}));
     assert_eq!(report, json!({"done": {"value": label}}));
     assert_eq!(worker.round_trip(json!({})), json!({"step": "store"}));

@@ -30,8 +30,10 @@ fn app_info(app: &App) -> AppInfo<AppDocument> {
     }
 }
 
-async fn deployed(apps: &Apps, app: &App) -> HttpResult {
-    let mut warnings = apps.orphaned_events(app).await;
+async fn deployed(view: &View<'_>, app: &App) -> HttpResult {
+    let mut warnings = view.shared::<Apps>()?.orphaned_events(app).await;
+    let has_user = view.catalog().access.of_app(&app.name).is_some();
+    warnings.extend((!has_user).then(|| AppError::no_user(&app.name).to_string()));
     warnings.extend(app.is_paused.then(|| AppError::Paused(app.name.clone()).to_string()));
     let mut response = json_response(&AppInfo { warnings, ..app_info(app) })?;
     put_version_tag(&mut response, app.version.number);
@@ -96,7 +98,7 @@ pub(super) async fn answer(route: Operation, request: Request<'_>) -> HttpResult
                     .map_err(|_| Problem::bad_request(format!("{:?} is not a valid version.", clip(to))))
             };
             let [to] = parameters(query, ["to"]);
-            deployed(apps, &*permissions::roll_app_back(view, name, to.map(number).transpose()?).await?).await
+            deployed(view, &*permissions::roll_app_back(view, name, to.map(number).transpose()?).await?).await
         }
         (Operation::Dead, Verb::Post | Verb::Delete) => {
             let [id] = parameters(query, ["id"]);
@@ -164,5 +166,5 @@ async fn put(
     } else {
         Upload::Code(bytes)
     };
-    deployed(view.shared()?, &*permissions::put_app(view, name, upload, if_version).await?).await
+    deployed(view, &*permissions::put_app(view, name, upload, if_version).await?).await
 }

@@ -78,7 +78,8 @@ impl Fetcher {
             false => Connector::new(false, None)?,
         };
         let socket = connector.connect_to(host, &reachable).await?;
-        let path = url.path_and_query().map_or("/", |it| it.as_str());
+        let path =
+            url.query().map_or_else(|| url.path().to_owned(), |query| format!("{}?{query}", url.path()));
         let mut request = Request::builder().method(&method[..]).uri(path).header(HOST, authority.as_str());
         let has = |name: &str| headers.keys().any(|it| it.eq_ignore_ascii_case(name));
         if let Some(body) = body.as_ref().filter(|_| !has("content-type")) {

@@ -79,6 +79,12 @@ impl AppError {
         ))
     }
 
+    pub(crate) fn no_user(app: &str) -> AppError {
+        AppError::Failed(format!(
+            "app {app} runs as the user {app}, which does not exist; create the user with `skein user add`"
+        ))
+    }
+
     /// Whether the error may be transient, in which case the event's attempt is not counted.
     pub(crate) fn passes(&self) -> bool {
         use RequestError::*;

@@ -116,13 +116,17 @@ impl Failure<'_> {
         let fails_fast =
             self.is_synchronous || self.has_failed_step && self.location == Location::BetweenSteps;
         let (attempts_max, at_last) = match self.location {
+            // A bug may follow a successful request, so it must not start a compensation.
+            Location::Step if is_deterministic && matches!(self.error, AppError::Failed(_)) => {
+                (self.policy.attempts, Decision::FailEvent)
+            }
             Location::Step => (self.policy.attempts, Decision::FailStep),
             _ => (self.policy.attempts.max(RetryPolicy::DEFAULT.attempts), Decision::FailEvent),
         };
         match self.error {
-            AppError::TooLarge(_) | AppError::Invalid(_) | AppError::Revoked(_) => Decision::FailEvent,
+            AppError::Invalid(_) | AppError::Revoked(_) => Decision::FailEvent,
             AppError::Failed(_) if is_deterministic && fails_fast => Decision::FailEvent,
-            AppError::Refused { .. } => at_last,
+            AppError::Refused { .. } | AppError::TooLarge(_) => at_last,
             _ if attempts_max <= self.attempts => at_last,
             _ => Decision::Retry,
         }
@@ -160,6 +164,7 @@ mod tests {
         for (cause, location, attempts, is_synchronous, has_failed_step, expected) in [
             (Bug, Step, 1, true, false, FailEvent),
             (Bug, Step, 1, false, true, Retry),
+            (Bug, Step, 2, false, false, FailEvent),
             (Exception, Step, 1, true, false, Retry),
             (Exception, Step, 2, true, false, FailStep),
             (Exception, Handler, 1, true, false, Retry),

@@ -111,6 +111,8 @@ pub(crate) struct Event {
     pub(crate) first: EventKey,
     pub(crate) time: TxClock,
     pub(crate) place: Option<RunPlace>,
+    /// For a retried dead letter, the run that it has left.
+    pub(crate) former_run: Option<RunId>,
     /// The length of the event chain that led to this event.
     pub(crate) depth: u8,
     /// The number of failed attempts since the event last made progress.
@@ -146,7 +148,7 @@ pub(crate) struct Step {
     pub(crate) time: TxClock,
     /// The JSON response that a replay gives to the worker.
     pub(crate) response: Bytes,
-    /// Whether this is a step that was rejected or has used up its attempts.
+    /// Whether the response is an error.
     pub(crate) has_failed: bool,
 }
 
@@ -176,6 +178,9 @@ pub(crate) struct FlowState {
     /// may no longer contain this version.
     pub(crate) version: Option<Arc<AppVersion>>,
     pub(crate) steps: Vec<Step>,
+    /// Whether the last step failed without writing anything, and no other step has started since.
+    /// Nothing can have compensated for that failure, so the step may run again.
+    pub(crate) may_repeat_last: bool,
     /// The number of events that the workflow has emitted.
     pub(crate) emitted: u32,
     /// Whether any step has written a row, emitted an event, made a call or sent an HTTP request.
@@ -195,6 +200,7 @@ impl Event {
             first,
             time: first.due,
             place: None,
+            former_run: None,
             depth: 0,
             attempts: 0,
             not_before,
@@ -234,6 +240,12 @@ impl Event {
     /// caller is revoked.
     pub(crate) fn advance(&mut self) {
         (self.attempts, self.retry, self.sender.caller) = (0, None, None);
+        self.flow.may_repeat_last = false;
+    }
+
+    /// Whether a workflow receives this event's failure.
+    pub(crate) fn is_called_by_workflow(&self) -> bool {
+        self.place.as_ref().is_some_and(|place| place.is_called_by_workflow)
     }
 
     /// The key, with non-text bytes escaped.
@@ -243,7 +255,7 @@ impl Event {
     }
 
     pub(crate) fn run(&self) -> Option<RunId> {
-        self.place.as_ref().map(|place| place.run)
+        self.place.as_ref().map(|place| place.run).or(self.former_run)
     }
 
     pub(crate) fn step_infos(&self) -> Vec<StepInfo> {
@@ -377,6 +389,8 @@ pub(crate) struct RunPlace {
     pub(crate) path: Vec<u32>,
     /// Whether a client or workflow can query the run's outcome.
     pub(crate) has_caller: bool,
+    /// Whether that caller is a workflow, which may compensate for a failure.
+    pub(crate) is_called_by_workflow: bool,
 }
 
 /// The head (first) row of a run. It is stored as JSON, so that the leader can increment `events`
@@ -417,7 +431,7 @@ impl RunPlace {
 
     /// The root position, which is the parent of a run's first events.
     pub(crate) fn root(run: RunId, ends: TxClock, limit: u32) -> RunPlace {
-        RunPlace { run, ends, limit, path: Vec::new(), has_caller: true }
+        RunPlace { run, ends, limit, path: Vec::new(), has_caller: true, is_called_by_workflow: false }
     }
 
     /// The position of a new child event, given the number of children emitted before it

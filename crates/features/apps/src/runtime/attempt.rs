@@ -115,12 +115,7 @@ impl Scope {
         if app.is_paused {
             return Err(AppError::Paused(name.clone()));
         }
-        let user = state.access.of_app(name).ok_or_else(|| {
-            AppError::Failed(format!(
-                "app {name} runs as the user {name}, which does not exist; create the user with `skein \
-                 user add`"
-            ))
-        })?;
+        let user = state.access.of_app(name).ok_or_else(|| AppError::no_user(name))?;
         let version = app.version.clone();
         Ok(Scope {
             state,
@@ -287,7 +282,7 @@ impl<'a> Attempt<'a> {
         let usual_reads = pool.usual_reads(&call.handler);
         (self.key, self.seed) = (call.key.clone(), call.seed);
         call.ahead = self.answer_ahead(&usual_reads).await?;
-        let ran = self.begin(lease, call).await;
+        let ran = self.begin(lease, call).await.map_err(|stop| self.redact_error(stop));
         if self.asked != usual_reads && self.scope.version.code.is_some() {
             pool.set_habit(&self.handler, self.asked.clone());
         }
@@ -374,7 +369,7 @@ impl<'a> Attempt<'a> {
             }
             let answer = match request {
                 Request::Flow(question) => return Ok(Some(question)),
-                Request::End(reply) => return self.end(reply?).map(|()| None),
+                Request::End(reply) => return self.end(reply?).await.map(|()| None),
                 Request::Get(mut item) => match self.scope.row(&mut item) {
                     Ok(row) => self.get(&item.table, row).await,
                     Err(stop) => Err(stop),
@@ -443,6 +438,14 @@ impl<'a> Attempt<'a> {
         redact(text, &current.chain(&self.secrets).collect::<Vec<_>>());
     }
 
+    /// Masks secrets in an error that may quote a handler's arguments.
+    pub(super) fn redact_error(&self, mut stop: Stop) -> Stop {
+        if let Stop::Error(AppError::Failed(text) | AppError::Refused { detail: text, .. }) = &mut stop {
+            self.redact(text);
+        }
+        stop
+    }
+
     /// Rejects a step's name or result if it contains a secret that the workflow has read.
     pub(super) fn check_storable(&self, bytes: &[u8]) -> Result<(), AppError> {
         let secrets = Vec::from_iter(&self.secrets);
@@ -454,15 +457,15 @@ impl<'a> Attempt<'a> {
         Ok(())
     }
 
-    fn end(&mut self, reply: Option<Value>) -> Result<(), Stop> {
+    async fn end(&mut self, reply: Option<Value>) -> Result<(), Stop> {
         self.replies.extend(reply);
         self.check_limits()?;
-        self.check_scans()
+        self.check_scans().await
     }
 
     /// Rejects a transaction whose writes depend on a scan, unless the handler allows phantoms.
-    pub(super) fn check_scans(&self) -> Result<(), Stop> {
-        if self.draft.has_effects() && self.draft.risks_phantoms() {
+    pub(super) async fn check_scans(&mut self) -> Result<(), Stop> {
+        if self.draft.has_effects() && (self.draft.has_strict_scan || !self.claim_absent_values().await?) {
             return Err(failed(
                 "a read-write transaction cannot detect rows inserted into the range of a scan or query; pass \
                  {phantoms: \"allowed\"}, and if inserts matter, also read a row that every insert \

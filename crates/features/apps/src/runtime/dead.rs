@@ -61,7 +61,8 @@ impl Apps {
     }
 
     /// Removes one or all of an app's dead letters, and returns the number removed. If `retries` is
-    /// set, they are rerun with the active version, detached from their runs.
+    /// set, they are rerun with the active version, detached from their runs. An event whose
+    /// failure a workflow has received is retried only by its ID.
     pub fn clear_dead<'a>(
         &'a self,
         app: &'a App,
@@ -85,12 +86,17 @@ impl Apps {
                     let rows: Vec<_> = rows
                         .iter()
                         .filter(|row| id.map_or(row.time <= began, |id| id == id_of(row)))
+                        .filter(|row| {
+                            id.is_some()
+                                || !retries
+                                || !event_of(row).is_ok_and(|it| it.is_called_by_workflow())
+                        })
                         .collect();
                     for row in &rows {
                         let deletion = RowOp::new(DEAD_LETTERS, row.key.clone(), WriteOp::Delete);
                         ops.push(RowOp { expect: vec![Expect::VersionIn(vec![row.time])], ..deletion });
-                        let mut event =
-                            Event { place: None, attempts: 0, not_before: TxClock::ZERO, ..event_of(row)? };
+                        let mut event = Event { attempts: 0, not_before: TxClock::ZERO, ..event_of(row)? };
+                        event.former_run = event.place.take().map(|place| place.run).or(event.former_run);
                         // An administrator who retries one specific event has approved it, so clear
                         // the caller to skip the permission check.
                         event.sender.caller.take_if(|_| id.is_some());

@@ -15,7 +15,7 @@ use skein_model::apps::EventKey;
 use skein_model::index::{Index, IndexKey};
 use skein_model::planted::{self, Bug};
 use skein_model::{Expect, RowOp, TableId, TxClock, Value, WriteOp, row_hash};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use tokio::time::Instant;
 
 pub(super) type Row = (TableId, Bytes);
@@ -47,9 +47,9 @@ pub(super) struct Draft {
     pub(super) scans: usize,
     /// Whether any scan disallowed phantoms.
     pub(super) has_strict_scan: bool,
-    /// The values that queries did not find in unique indexes. If the transaction adds such a value
-    /// itself, the index rules out a phantom.
-    pub(super) absent_values: Vec<(TableId, Index, IndexKey)>,
+    /// For each unique index, the values that queries did not find, with the timestamp of the first
+    /// such query.
+    pub(super) absent_values: BTreeMap<(TableId, Index), BTreeMap<IndexKey, TxClock>>,
     /// The number of rows in `reads` that scans have returned.
     pub(super) scanned: usize,
 }
@@ -81,15 +81,15 @@ impl Draft {
         rows.take_while(move |row| row.0 == table).map(|row| (&row.1, self.written(row).flatten()))
     }
 
-    /// Whether a concurrent insert could invalidate a read that did not allow phantoms.
-    pub(super) fn risks_phantoms(&self) -> bool {
-        let mut added = BTreeMap::<TableId, BTreeSet<IndexKey>>::new();
-        self.has_strict_scan
-            || self.absent_values.iter().any(|(table, index, value)| {
-                let keys = |(_, value): (_, Option<Value>)| index.index_keys(value.as_ref());
-                let all = || self.writes_to(*table).filter_map(keys).flatten().collect();
-                !added.entry(index.rows).or_insert_with(all).contains(value)
-            })
+    /// The number of gets, scans and queries.
+    fn read_count(&self) -> usize {
+        self.scans + self.reads.len() - self.scanned
+    }
+
+    /// Whether this is a read-only transaction that is serializable only on a snapshot, because a
+    /// commit cannot validate its ranges.
+    pub(super) fn needs_snapshot(&self) -> bool {
+        !self.has_effects() && self.scans != 0 && 1 < self.read_count()
     }
 
     /// Discards the effects. The read set must still be validated, because the result depends on
@@ -151,7 +151,7 @@ impl Apps {
     /// Whether the reads of a transaction without a snapshot were all valid at a single point in
     /// time.
     pub(super) async fn is_consistent(&self, draft: &Draft, deadline: Instant) -> Result<bool, AppError> {
-        if draft.scans + draft.reads.len() - draft.scanned <= 1 {
+        if draft.read_count() <= 1 {
             return Ok(true);
         } else if draft.scans != 0 {
             return Ok(false);

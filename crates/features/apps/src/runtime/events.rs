@@ -242,11 +242,13 @@ impl Apps {
         if now < not_before && not_before == key.due {
             return Ok(Handled::NotDue);
         }
-        // Wait for the retry delay to end, unless the app has been redeployed or the remaining time
+        // Wait for the retry delay to end, unless there is new code to run or the remaining time
         // exceeds the full delay. The latter means that the clock has been set back since the
         // failure.
-        let is_redeployed =
-            stored.event.attempts != 0 && stored.event.failed_version < owner.app.version.number;
+        let keeps_code = stored.event.flow.version.as_ref().is_some_and(|it| it.code.is_some());
+        let is_redeployed = !keeps_code
+            && stored.event.attempts != 0
+            && stored.event.failed_version < owner.app.version.number;
         if !is_redeployed && now < not_before && not_before <= later(now, stored.event.backoff() + TOLERANCE)
         {
             return Ok(Handled::Later(not_before));
@@ -284,6 +286,7 @@ impl Apps {
                 }
                 false => attempt.run(lease, call).await.map(|()| None),
             };
+            let ran = ran.map_err(|stop| attempt.redact_error(stop));
             (carried.has_waited, cause) = (carried.fetches.take_news(), attempt.cause);
             carried.has_only_read = ran.is_err() || !attempt.draft.has_effects();
             match ran {
@@ -302,6 +305,11 @@ impl Apps {
                     )
                     .await?;
                     self.0.stats.ended(self, &owner.app, &owner.name, began.elapsed(), None);
+                    let line = stored
+                        .event
+                        .former_run
+                        .map(|run| format!("a retried dead letter of run {run} has succeeded"));
+                    self.0.stats.log(self, &owner.app.name, &owner.name, Vec::from_iter(line));
                     Ok(Ok(Handled::Gone))
                 }
                 // The handler may have failed because it read inconsistent rows.
@@ -399,6 +407,9 @@ impl Apps {
         let mut attempt = Attempt::new(self, scope, &nothing);
         attempt.run(lease, call).await?;
         let (draft, scope) = attempt.into_parts();
+        if draft.needs_snapshot() {
+            return Ok(false);
+        }
         let others = events[1..].iter().map(StoredEvent::deletion).collect();
         self.commit_event_with(
             &owner,
@@ -489,6 +500,9 @@ impl Apps {
         }
         let author = effects.as_ref().and_then(|(_, scope)| scope.user.author());
         if let Some((mut draft, scope)) = effects {
+            if draft.needs_snapshot() && scope.snapshot.is_none() {
+                return Err(Stop::Again);
+            }
             if scope.snapshot.is_some() && !draft.has_effects() {
                 draft.reads.clear();
             }
@@ -592,7 +606,7 @@ impl Apps {
         let last = emits.iter().filter_map(|it| Some(it.due?.time(now))).fold(now, TxClock::max);
         let mut root =
             RunPlace::root(run, later(last, RunPlace::KEPT), app.version.manifest.limits.run_events);
-        root.has_caller = has_caller;
+        (root.has_caller, root.is_called_by_workflow) = (has_caller, has_caller);
         let handler = emits.first().and_then(|it| it.to.handler()).unwrap_or_default().to_owned();
         let head =
             RunHead { events: emits.len() as u64, app: app.name.clone(), handler, ..RunHead::default() };

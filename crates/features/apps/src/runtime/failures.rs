@@ -29,7 +29,8 @@ impl Apps {
             (_, None) => Location::BetweenSteps,
             _ => Location::Step,
         };
-        (event.attempts, event.error) = (event.attempts + 1, clipped(error.to_string()));
+        let within = step.map(|it| format!("{}: ", it.name)).unwrap_or_default();
+        (event.attempts, event.error) = (event.attempts + 1, clipped(format!("{within}{error}")));
         (event.failed_version, event.retry) =
             (owner.app.version.number, step.map(|it| it.retry).or(event.retry));
         let failure = Failure {
@@ -45,8 +46,7 @@ impl Apps {
         let outcome = match (failure.decide(), step) {
             (Decision::Retry, _) => {
                 event.not_before = later(now, event.backoff());
-                let within = step.map(|it| format!(" in {}", clipped(it.name.clone()))).unwrap_or_default();
-                let note = format!("attempt {} of {name} failed{within}: {}", event.attempts, event.error);
+                let note = format!("attempt {} of {name} failed: {}", event.attempts, event.error);
                 ops.extend(
                     event.place.as_ref().filter(|it| it.has_caller).map(|it| it.run.note_error(&note)),
                 );
@@ -56,16 +56,13 @@ impl Apps {
             _ => final_outcome(event, &name, error, step),
         };
         let is_dead_letter = matches!(outcome, EventOutcome::DeadLetter(_));
-        // If the workflow did nothing about a failed step, a retry of the dead letter runs that
-        // step again. Otherwise the failure stays recorded, because it may have been compensated.
-        let has_replayed_all = position.as_ref().is_some_and(|it| it.passed == event.flow.steps.len());
-        if is_dead_letter
-            && has_replayed_all
-            && step.is_none()
-            && event.retry.is_none()
-            && cause != Cause::Worker
-        {
-            event.flow.steps.pop_if(|it| it.has_failed);
+        if is_dead_letter && std::mem::take(&mut event.flow.may_repeat_last) {
+            // A retry of the dead letter runs the failed step again.
+            event.flow.steps.pop();
+        }
+        if is_dead_letter && event.is_called_by_workflow() {
+            event.error +=
+                "\nThe calling workflow may have compensated, so this event is retried only by its ID.";
         }
         let handled = match outcome {
             EventOutcome::Requeue => Handled::Later(event.not_before.max(now)),
@@ -82,9 +79,9 @@ impl Apps {
 
 /// Records an error as the result of a step, so that the next replay throws it into the workflow.
 fn fail_step(event: &mut Event, step: &OpenStep, error: &AppError, time: TxClock) -> EventOutcome {
-    let mut response = Object::new().with("error", &event.error);
-    if let AppError::Refused { status, .. } = error {
-        response = response.with("status", status);
+    let mut response = Object::new().with("error", &clipped(error.to_string()));
+    if let AppError::Refused { status, index, .. } = error {
+        response = index.iter().fold(response.with("status", status), |it, index| it.with("index", index));
     }
     event.flow.steps.push(Step { name: step.name.clone(), time, response: response.end(), has_failed: true });
     let unpinned = event.flow.version.replace(step.version.clone());
@@ -94,6 +91,7 @@ fn fail_step(event: &mut Event, step: &OpenStep, error: &AppError, time: TxClock
         return EventOutcome::DeadLetter(error);
     }
     event.advance();
+    event.flow.may_repeat_last = true;
     EventOutcome::Requeue
 }
 
@@ -104,12 +102,13 @@ fn final_outcome(event: &Event, name: &str, error: &AppError, step: Option<&Open
     // The version is recorded before the first request, but a step in an external worker can have
     // effects that the peer does not see.
     let has_begun = event.flow.version.is_some() || step.is_some_and(|it| it.version.code.is_none());
+    let is_awaited = event.sender.is_synchronous || event.is_called_by_workflow();
     EventOutcome::Complete(Err(match (error, is_first) {
         (AppError::Refused { .. }, Some(true)) => error.clone(),
         (AppError::Refused { status, detail, .. }, Some(false)) => {
             AppError::RunFailed(format!("{name} rejected the event with status {status}: {detail}"))
         }
-        (AppError::Failed(_), Some(true)) if event.sender.is_synchronous && !has_begun => error.clone(),
+        (AppError::Failed(_), Some(true)) if is_awaited && !has_begun => error.clone(),
         _ => return EventOutcome::DeadLetter(error.clone()),
     }))
 }

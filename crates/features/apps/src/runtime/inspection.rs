@@ -5,7 +5,7 @@ use super::events::{EventOutcome, Owner, StoredEvent};
 use super::runs::{CANCELLED, rows_of, slice_of, unknown};
 use super::{Apps, step_deadline, value_bytes, with_prefix};
 use crate::rules::error::AppError;
-use crate::rules::rows::{Event, RunHead, RunId, RunPlace, decode, later};
+use crate::rules::rows::{Event, Input, RunHead, RunId, RunPlace, decode, later};
 use bytes::Bytes;
 use skein_api::apps::{RunInfo, WaitingEvent};
 use skein_cell::{Cell, ScanRequest, ScanRow};
@@ -131,7 +131,9 @@ impl Apps {
                     continue;
                 };
                 let event = Event::decode(key, row.time, value)?;
-                if filter.id.is_some_and(|id| id != EventId::of(&event))
+                let is_obsolete = matches!(&event.input, Input::Tick(Some(since)) if app.schedules.get(name) != Some(since));
+                if is_obsolete
+                    || filter.id.is_some_and(|id| id != EventId::of(&event))
                     || filter.run.is_some_and(|run| Some(run) != event.run())
                     || action == EventAction::Retry && event.attempts == 0
                 {

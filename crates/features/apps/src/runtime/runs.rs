@@ -2,7 +2,7 @@
 
 use super::{Apps, value_bytes, with_prefix};
 use crate::rules::error::AppError;
-use crate::rules::rows::{Ending, RunHead, RunId, decode};
+use crate::rules::rows::{Ending, RunHead, RunId, RunPlace, decode, later};
 use futures_util::future::BoxFuture;
 use skein_cell::ScanRequest;
 use skein_model::limits::BATCH_BYTES_MAX;
@@ -18,6 +18,8 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 const LOOK: std::ops::Range<Duration> = Duration::from_millis(2)..Duration::from_millis(250);
 /// For runs with more events than this, the rows are counted before they are read.
 const FEW_EVENTS: u64 = 32;
+/// How long before a run is due its caller must cancel it. This covers the commit and clock skew.
+const CANCEL_BEFORE: Duration = Duration::from_secs(10);
 /// The reason that is recorded when a client stops a run.
 pub(super) const CANCELLED: &str = "the run was cancelled";
 
@@ -56,6 +58,9 @@ impl Apps {
     }
 
     /// Cancels a run's remaining events. Returns `false` if the run has already finished.
+    ///
+    /// With a `user`, the run must not be due yet. Otherwise a caller could choose which of an
+    /// app's steps take effect.
     pub fn cancel<'a>(
         &'a self,
         app: &'a str,
@@ -63,9 +68,13 @@ impl Apps {
         user: Option<&'a str>,
     ) -> BoxFuture<'a, Result<bool, AppError>> {
         Box::pin(async move {
-            self.check_owner(app, run, user).await?;
+            let head = self.check_owner(app, run, user).await?;
             if self.ending_of(run).await?.is_some() {
                 return Ok(false);
+            }
+            if user.is_some() && head.ends < later(self.now(), RunPlace::KEPT + CANCEL_BEFORE).0 {
+                let why = "the run has started or is about to start, so cancelling it requires the `access` permission";
+                return Err(AppError::refused(403, why.to_owned()));
             }
             self.stop_run(run, CANCELLED).await.map(|()| true)
         })
@@ -91,9 +100,9 @@ impl Apps {
     }
 
     /// Checks that the run exists and belongs to the given app and user.
-    async fn check_owner(&self, app: &str, run: RunId, user: Option<&str>) -> Result<(), AppError> {
+    async fn check_owner(&self, app: &str, run: RunId, user: Option<&str>) -> Result<RunHead, AppError> {
         match self.head(run).await? {
-            Some(head) if head.app == app && user.is_none_or(|user| head.user == user) => Ok(()),
+            Some(head) if head.app == app && user.is_none_or(|user| head.user == user) => Ok(head),
             _ => Err(unknown(run)),
         }
     }
@@ -151,6 +160,7 @@ impl Apps {
             Err(AppError::Refused { status, detail, .. }) if has_others => Err(AppError::RunFailed(format!(
                 "a handler in the run rejected its event with status {status}: {detail}"
             ))),
+            Err(AppError::Failed(why)) if has_others => Err(AppError::RunFailed(why)),
             ending => ending.map(|replies| replies.concat()),
         }))
     }

@@ -50,7 +50,7 @@ impl Fetches {
 #[derive(Default)]
 pub(super) struct Position {
     /// The number of steps that this attempt has completed or skipped.
-    pub(super) passed: usize,
+    passed: usize,
     pub(super) open: Option<OpenStep>,
 }
 
@@ -143,6 +143,11 @@ impl Apps {
             ))
             .into());
         }
+        if stored.event.flow.may_repeat_last && matches!(question, FlowQuestion::Step(..)) {
+            // This step may compensate outside the cell, and then fail or be interrupted.
+            stored.event.flow.may_repeat_last = false;
+            self.commit_event(owner, stored, None, EventOutcome::Requeue).await?;
+        }
         let mut next = stored.clone();
         let (event, mut ops, mut event_outcome) = (&mut next.event, Vec::new(), EventOutcome::Requeue);
         event.flow.replies.append(&mut attempt.replies);
@@ -174,7 +179,7 @@ impl Apps {
                 return self.fetch(attempt, *item, position, event, fetches).await;
             }
             FlowQuestion::Done(mut item) => {
-                attempt.check_scans()?;
+                attempt.check_scans().await?;
                 let value = item.value()?;
                 value.iter().try_for_each(|value| attempt.check_storable(&value.bytes))?;
                 let response = Object::new().with("done", &true).value(value.as_ref()).end();
@@ -293,6 +298,9 @@ impl Apps {
                 .await
                 .map(|()| Handled::Gone);
         };
+        let has_failed = ending.is_err();
+        stored.event.flow.may_repeat_last =
+            matches!(ending, Err(AppError::Failed(_) | AppError::Refused { .. }));
         let failure = |error: AppError| {
             let status = if let AppError::Refused { status, .. } = error { status } else { 500 };
             Object::new().with("error", &error.to_string()).with("status", &status).end()
@@ -301,7 +309,7 @@ impl Apps {
             ending.map(|replies| array(replies.iter().map(|it| Object::new().value(Some(it)).end())));
         let reply = replies.map_or_else(failure, |replies| Object::new().raw("replies", &replies).end());
         stored.event.flow.awaits = None;
-        stored.event.flow.steps.push(Step { name, time: self.now(), response: reply, has_failed: false });
+        stored.event.flow.steps.push(Step { name, time: self.now(), response: reply, has_failed });
         if let (Err(error), Some(step)) = (check_size(&stored.event), stored.event.flow.steps.last_mut()) {
             step.response = failure(error);
         }

@@ -139,7 +139,7 @@ async fn one_run(admin: &mut AppAdmin, args: &RunsArgs, id: &str) -> Result<(), 
             let why = "found no failing event or dead letter of this run";
             return Err(CliError::new(Exit::Failed, what)
                 .because(why)
-                .next("to start a new run, call the handler again"));
+                .next(format!("an earlier retry may have succeeded; see `skein app log {app}`")));
         }
         for event in &dead {
             admin.request(&what, call(Method::POST, app, &format!("/dead?id={}", event.id))).await?;

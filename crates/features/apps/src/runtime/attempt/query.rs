@@ -9,7 +9,7 @@ use skein_cell::IndexQuery;
 use skein_model::access::{Action, TableRef};
 use skein_model::index::{Index, IndexKey};
 use skein_model::limits::{BATCH_OPS_MAX, VALUE_BYTES_MAX};
-use skein_model::{KeyRange, Order, TableId, row_hash};
+use skein_model::{KeyRange, Order, TableId, TxClock, row_hash};
 use skein_values::Values;
 use std::collections::BTreeMap;
 
@@ -48,7 +48,7 @@ impl Attempt<'_> {
         let order = if request.reverse { Order::Descending } else { Order::Ascending };
         let query = IndexQuery { table, index, keys, also: Vec::new(), order, at: self.scope.snapshot };
 
-        let mut entries = self.stored_entries(&query, &request).await?;
+        let (mut entries, time) = self.stored_entries(&query, &request).await?;
         self.add_own_entries(&query, &mut entries)?;
         let mut rows: Vec<Found> = entries.into_values().collect();
         if request.reverse {
@@ -67,7 +67,14 @@ impl Attempt<'_> {
             self.draft.scans += 1;
             match unique_value {
                 _ if request.phantoms.as_deref() == Some("allowed") => {}
-                Some(value) => self.draft.absent_values.push((table, query.index, value)),
+                Some(value) => {
+                    self.draft
+                        .absent_values
+                        .entry((table, query.index))
+                        .or_default()
+                        .entry(value)
+                        .or_insert(time);
+                }
                 None => self.draft.has_strict_scan = true,
             }
         }
@@ -76,6 +83,31 @@ impl Attempt<'_> {
         let response = self.return_rows(table, &rows, request.limit)?;
         self.draft.scanned += if is_point_read { 0 } else { self.draft.reads.len() - known };
         Ok(response)
+    }
+
+    /// Returns whether the transaction writes every value that it did not find in a unique index.
+    /// The index then rejects the commit if another row has gained the value. It does not notice
+    /// this for rows that the transaction overwrites, so those rows join the read set.
+    pub(super) async fn claim_absent_values(&mut self) -> Result<bool, Stop> {
+        for ((table, index), absent) in std::mem::take(&mut self.draft.absent_values) {
+            let mut unclaimed = absent.clone();
+            let writes = Vec::from_iter(self.draft.writes_to(table).map(|(key, value)| (key.clone(), value)));
+            for (key, value) in writes {
+                index.index_keys(value.as_ref()).iter().flatten().for_each(|it| _ = unclaimed.remove(it));
+                let read =
+                    self.apps.read(table, key.clone(), self.scope.snapshot, self.scope.deadline).await?;
+                let is_phantom = |value| absent.get(value).is_some_and(|queried| *queried < read.time);
+                let stored = index.index_keys(read.value.as_ref()).unwrap_or_default();
+                if stored.iter().any(is_phantom) {
+                    return Err(Stop::Again);
+                }
+                self.saw(&(table, key), (read.time, read.value.is_some()))?;
+            }
+            if !unclaimed.is_empty() {
+                return Ok(false);
+            }
+        }
+        Ok(true)
     }
 
     async fn index(&mut self, table: TableId, request: &QueryRequest) -> Result<Index, Stop> {
@@ -93,12 +125,12 @@ impl Attempt<'_> {
     }
 
     /// Reads the matching rows that the transaction has not overwritten, keyed by index entry.
-    /// Stops once there are enough rows, or too many bytes.
+    /// Stops once there are enough rows, or too many bytes. Also returns the read timestamp.
     async fn stored_entries(
         &mut self,
         query: &IndexQuery,
         request: &QueryRequest,
-    ) -> Result<BTreeMap<Bytes, Found>, Stop> {
+    ) -> Result<(BTreeMap<Bytes, Found>, TxClock), Stop> {
         let values = Values::new(self.apps.0.cell.clone());
         let mut scan = values.query_index(query.clone(), self.scope.deadline).await?.map_err(|state| {
             let state = state.map_or_else(|| "is about to be built".to_owned(), |it| it.describe(false));
@@ -121,7 +153,7 @@ impl Attempt<'_> {
             }
             self.check_limits()?;
         }
-        Ok(entries)
+        Ok((entries, scan.until()))
     }
 
     /// Adds the matching rows that the transaction has written.

@@ -29,6 +29,9 @@ export async function whoCalls(_, flow) {
   await flow.sleep("1ms")
   return [flow.caller, await flow.call("who")]
 }
+export async function nap(_, flow) {
+  await flow.sleep("1h")
+}
 export function find(_, db) {
   return db.query("t", "any", { is: 1 })
 }

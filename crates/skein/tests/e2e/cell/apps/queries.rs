@@ -75,3 +75,40 @@ fn a_write_may_depend_on_a_query_only_if_a_unique_index_rules_out_phantoms() {
     });
     assert_eq!(ok(peer.get("/t/b"))["age"], 50);
 }
+
+/// An external worker's attempt, which a test drives one report at a time.
+fn take_call(peer: &Peer) -> impl Fn(Value) -> Reply + use<> {
+    let call = admin(peer, "POST", "/admin/work/w", "").said("call").to_owned();
+    let addr = peer.server.admin.clone();
+    move |report| ask(&addr, "POST", "/admin/work/w", &[("Call", &call)], report.to_string().as_bytes())
+}
+
+#[test]
+fn a_step_is_retried_if_a_write_invalidates_its_queries() {
+    let ground = Ground::new();
+    let peer = club(&ground);
+    upload(&peer, "w", r#"{"on":{"f":[]},"workflows":["f"]}"#);
+    peer.ask("POST", "/w@f", ASYNC, "");
+    let query = |index, is: Value| json!({"query": {"table": "t", "index": index, "is": is}});
+    let (nothing, stop) = (json!({"rows": []}), json!({"stop": true}));
+
+    // A row moves from the second query's range to the first.
+    let report = take_call(&peer);
+    ok(report(json!({"step": "read"})));
+    assert_eq!(ok(report(query("age", json!(31)))), nothing);
+    peer.put("/t/a", r#"{"age":31}"#);
+    assert_eq!(ok(report(query("age", json!(30)))), nothing);
+    assert_eq!(ok(report(json!({"done": {}}))), stop);
+    let report = take_call(&peer);
+    for request in [json!({"step": "read"}), query("age", json!(31)), query("age", json!(30))] {
+        ok(report(request));
+    }
+    assert_eq!(ok(report(json!({"done": {}}))), json!({}));
+
+    // Two sign-ups use the same key, so the unique index does not separate them.
+    ok(report(json!({"step": "sign up"})));
+    assert_eq!(ok(report(query("mail", json!("new")))), nothing);
+    peer.put("/t/new", r#"{"mail":"new"}"#);
+    let write = json!([{"op": "put", "table": "t", "key": "new", "value": {"mail": "new", "age": 1}}]);
+    assert_eq!(ok(report(json!({"write": write, "done": {}}))), stop);
+}

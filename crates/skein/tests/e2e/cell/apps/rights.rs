@@ -34,6 +34,9 @@ fn an_app_has_its_own_rights_and_callers_need_only_call() {
         [call(&ann, "GET", &run).status, call(&bob, "GET", &run).status, call(&bob, "DELETE", &run).status],
         [202, 404, 404]
     );
+    assert_eq!(call(&ann, "DELETE", &run).status, 204);
+    let started = call(&ann, "POST", "/lab@nap?in=1ms").said("location").to_owned();
+    problem_saying(&call(&ann, "DELETE", &started), 403, "app-refused", "has started");
 
     let as_q = |method, target, body: &str| {
         ask(&peer.server.admin, method, target, &[("Authorization", &q)], body.as_bytes()).status

@@ -8,6 +8,7 @@ const SECRET: &str = "sk_live_4eC39HqLyjWDarjt";
 const CODE: &str = "
     export function size(_, db) { return db.secret('KEY').length }
     export function leak(_, db) { console.log({ key: db.secret('KEY') }); throw new Error(`bad ${db.secret('KEY')}`) }
+    export async function quote(_, flow) { await flow.sleep(flow.secret('KEY')) }
     export async function keep(_, flow) { await flow.step('read', () => flow.secret('KEY')) }";
 
 fn set(peer: &Peer, value: &str) {
@@ -32,6 +33,7 @@ fn a_secret_appears_in_no_log_error_step_or_backup() {
 
     problem_saying(&post(&peer, "/shop@leak", json!(0)), 500, "app-failed", "bad [secret]");
     problem_saying(&post(&peer, "/shop@keep", json!(0)), 500, "run-failed", "contains a secret");
+    problem_saying(&post(&peer, "/shop@quote", json!(0)), 500, "app-failed", "[secret]");
     peer.ask("POST", "/shop@leak", ASYNC, "0");
     within(|| peer.command(&["app", "events", "shop"]).contains("bad [secret]").then_some(()));
     for route in ["", "/log", "/dead", "/events", "/runs"] {

@@ -21,6 +21,8 @@ fn a_bug_reaches_the_caller_with_its_stack_and_is_not_retried() {
         export async function noTable(_, flow) { await flow.transaction(db => db.put('none', 'a', 1)) }
         export async function outer(it, flow) { await flow.call('plain', it) }
         export async function unlisted(_, flow) { await flow.step('s', () => flow.fetch('http://127.0.0.1:9/')) }
+        export async function unawaited(it) { [it].forEach(async it => helper(it)) }
+        export function unawaitedInTransaction(it) { [it].forEach(async it => helper(it)) }
         export async function late(it, flow) {
           await flow.transaction(db => db.create('t', 'once', 1))
           await flow.transaction('second', db => db.put('t', 'done', helper(it)))
@@ -31,6 +33,8 @@ fn a_bug_reaches_the_caller_with_its_stack_and_is_not_retried() {
         ("plain", "app-failed", "at plain (a.js:3:"),
         ("inStep", "app-failed", "at helper (a.js:1:"),
         ("noTable", "app-failed", "no table"),
+        ("unawaited", "app-failed", "at helper"),
+        ("unawaitedInTransaction", "app-failed", "at helper"),
         ("outer", "run-failed", "TypeError"),
         ("unlisted", "run-failed", "allow.fetch"),
     ] {
@@ -103,7 +107,7 @@ fn waiting_events_can_be_retried_and_cancelled_through_any_peer() {
     let order = r#"{"retry":{"delay":"1h"}}"#;
     let send = |wait| peers[0].ask("POST", "/a@order/k", &[("Prefer", wait), ("Transaction-ID", "1")], order);
     let first = within(|| Some(send("wait=1")).filter(|it| it.text().contains("the bank is down")));
-    problem_saying(&first, 504, "outcome-unknown", "attempt 1 of a@order failed in step");
+    problem_saying(&first, 504, "outcome-unknown", "attempt 1 of a@order failed: step");
     let second = run_of(&peers[0].ask("POST", "/a@order/k", ASYNC, order));
     let events = || app(&peers[1], &["events", "a"]);
     let [blocker, blocked] = [0, 1].map(|at| events()[at]["id"].as_str().unwrap().to_owned());
@@ -111,6 +115,9 @@ fn waiting_events_can_be_retried_and_cancelled_through_any_peer() {
     peers[1].command(&["app", "events", "a", "--cancel", &blocker]);
     problem_saying(&send("wait=30"), 500, "run-failed", "cancelled");
     within(|| (events()[0]["attempts"] == 1).then_some(()));
+    // The workflow keeps its code, so a deployment must not use up an attempt.
+    upload(&peers[0], "a", &format!("{SAGA};"));
+    assert_eq!(events()[0]["attempts"], 1);
     peers[0].put("/t/up", "true");
     peers[2].command(&["app", "events", "a", "--retry", &blocked]);
     within(|| (events()[0]["steps"][2]["name"] == "a sleep").then_some(()));
@@ -135,4 +142,32 @@ fn the_pages_of_a_long_list_have_each_event_once() {
     let events = events.as_array().unwrap();
     let ids = std::collections::BTreeSet::from_iter(events.iter().map(|it| it["id"].as_str()));
     assert_eq!((events.len(), ids.len()), (1300, 1300));
+}
+
+#[test]
+fn retrying_all_dead_letters_repeats_only_what_cannot_have_been_compensated() {
+    let ground = Ground::new();
+    let peer = solo(&ground, &["t"]);
+    let code = "export function pay(key, db) { if (!db.get('t', 'up')) throw TypeError('down'); db.put('t', key, 1) }
+        export async function child(_, flow) { await flow.sleep('1ms'); await flow.transaction(db => pay('child', db)) }
+        export async function uncaught(_, flow) { await flow.call('pay', 'uncaught') }
+        export async function caught(_, flow) { await flow.call('child').catch(() => {}) }
+        export async function undone(_, flow) {
+          try { await flow.call('pay', 'undone') } catch { /**/ await flow.step('undo', () => null.x) }
+        }";
+    upload(&peer, "a", code);
+    assert_eq!(
+        ["/a@uncaught", "/a@caught", "/a@undone"].map(|it| post(&peer, it, json!(0)).status),
+        [500, 204, 500]
+    );
+    peer.put("/t/up", "true");
+    upload(&peer, "a", &code.replace("/**/", "null.y;"));
+    for _ in 0..2 {
+        peer.command(&["app", "dead-letters", "a", "--retry", "all"]);
+        within(|| (app(&peer, &["events", "a"]) == json!([])).then_some(()));
+    }
+    assert_eq!(["/t/uncaught", "/t/child", "/t/undone"].map(|it| peer.get(it).status), [200, 404, 404]);
+    let child = app(&peer, &["dead-letters", "a"])[0]["id"].take();
+    peer.command(&["app", "dead-letters", "a", "--retry", child.as_str().unwrap()]);
+    becomes(&peer, "/t/child", json!(1));
 }

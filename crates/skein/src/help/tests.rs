@@ -116,3 +116,45 @@ fn a_timestamp_can_be_relative() {
         assert!(parse_time(text).is_err(), "{text}");
     }
 }
+
+/// clap waives `requires` if the required flag conflicts with a flag that is present. The dependent
+/// flag would then be ignored, so it must have the same conflicts.
+#[test]
+fn a_flag_conflicts_with_whatever_its_required_flag_conflicts_with() {
+    use clap::error::{ContextKind, ContextValue};
+    let (mut commands, mut faults, mut checked) =
+        (vec![<crate::args::Cli as clap::CommandFactory>::command()], Vec::new(), 0);
+    while let Some(command) = commands.pop() {
+        commands.extend(command.get_subcommands().cloned());
+        let any_text = |arg: clap::Arg| match arg.get_action().takes_values() {
+            true => arg.value_parser(clap::value_parser!(String)),
+            false => arg,
+        };
+        let mut command = command.mut_args(any_text);
+        command.build();
+        let missing = |flag: String| {
+            let error = command.clone().try_get_matches_from(["skein", &flag]).err();
+            match error.as_ref().and_then(|it| it.get(ContextKind::InvalidArg)) {
+                Some(ContextValue::Strings(missing)) => missing.clone(),
+                _ => Vec::new(),
+            }
+        };
+        let excludes = |a: &clap::Arg, b: &clap::Arg| command.get_arg_conflicts_with(a).contains(&b);
+        let conflict = |a, b| excludes(a, b) || excludes(b, a);
+        for (flag, name) in command.get_arguments().filter_map(|it| Some((it, it.get_long()?))) {
+            let missing =
+                missing(format!("--{name}{}", if flag.get_action().takes_values() { "=1" } else { "" }));
+            let is_required = |it: &&clap::Arg| {
+                !it.is_positional() && !it.is_required_set() && missing.contains(&it.to_string())
+            };
+            for required in command.get_arguments().filter(is_required) {
+                checked += 1;
+                let waivers = command
+                    .get_arguments()
+                    .filter(|it| *it != flag && conflict(required, it) && !conflict(flag, it));
+                faults.extend(waivers.map(|other| format!("{} {flag} {other}", command.get_name())));
+            }
+        }
+    }
+    assert!(0 < checked && faults.is_empty(), "{faults:#?}");
+}

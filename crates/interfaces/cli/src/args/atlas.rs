@@ -89,11 +89,11 @@ pub struct Wanted {
     pub spread: Vec<Over>,
     /// With --spread: replicas per cohort [default: the current number, and at least 3 if there are
     /// enough peers]
-    #[arg(long, value_name = "N", requires = "spread")]
+    #[arg(long, value_name = "N", requires = "spread", conflicts_with_all = ["file", "hosts"])]
     pub replicas: Option<usize>,
     /// With --spread: number of cohorts [default: the current number; for a first atlas, about four
     /// per peer]
-    #[arg(long, value_name = "N", requires = "spread")]
+    #[arg(long, value_name = "N", requires = "spread", conflicts_with_all = ["file", "hosts"])]
     pub cohorts: Option<usize>,
 }
 

@@ -160,22 +160,22 @@ pub struct RestoreArgs {
     #[command(flatten)]
     pub repository: RepositoryArgs,
     /// New directory into which to restore the whole cell
-    #[arg(conflicts_with_all = ["table", "key", "end"])]
+    #[arg(conflicts_with_all = ["table", "name", "replace", "key", "end"])]
     pub dir: Option<PathBuf>,
     /// Timestamp to restore to, such as '5m ago' [default: the latest]
     #[arg(long, value_name = "TIMESTAMP", value_parser = parse_time)]
     pub at: Option<TxClock>,
     /// Number of cohorts in the new cell, a power of two [default: the same as in the backup]
-    #[arg(long, value_name = "N", conflicts_with = "table", value_parser = parse_cohorts)]
+    #[arg(long, value_name = "N", conflicts_with_all = ["table", "name", "replace"], value_parser = parse_cohorts)]
     pub cohorts: Option<usize>,
     /// Also restore the row history since the last full backup, subject to each table's retention
-    #[arg(long, conflicts_with = "table")]
+    #[arg(long, conflicts_with_all = ["table", "name", "replace"])]
     pub history: bool,
     /// Exclude these parts of the cell from the restore
-    #[arg(long, value_name = "PART,...", value_delimiter = ',', conflicts_with = "table")]
+    #[arg(long, value_name = "PART,...", value_delimiter = ',', conflicts_with_all = ["table", "name", "replace"])]
     pub without: Vec<CellPart>,
     /// Take the IDs of the new cell and of its first host from this new ticket
-    #[arg(long, value_name = "FILE", conflicts_with = "table")]
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["table", "name", "replace"])]
     pub join: Option<PathBuf>,
     /// Restore only this table into a running cell. Specify its ID, or the name that it had at the
     /// restored timestamp

@@ -279,7 +279,7 @@ async fn into_cell(args: &RestoreArgs, table: &str) -> Result<Report, CliError> 
     if let Some(name) = &args.name {
         if !skein_model::is_table_name(name) {
             return Err(failed(format!("{name:?} is not a valid table name"))
-                .next("use letters, digits and underscores"));
+                .because(skein_model::table_name_fault(name)));
         }
         if admin.call(about(Method::GET, name, "")).await.is_ok_and(|response| response.status.is_success()) {
             return Err(failed(format!("the table {name} already exists"))

@@ -387,7 +387,7 @@ async fn serve(
     let peer = cell.monitor().peers().into_iter().find(|peer| peer.is_me).and_then(|peer| peer.peer_addr);
     let addrs = Addresses { http: server.http_addr(), admin: server.admin_addr() };
     output::out(welcome(&args.dir, identity, &config, &addrs, peer.as_deref()));
-    output::out(first_hint(&cell, &config, &addrs));
+    output::out(first_hint(&cell, &config, &addrs, &args.import));
     if config.access == Access::Users && first_admin.is_none() && !cell.state().access.has_users() {
         let dir = args.dir.display();
         let admin = local(addrs.admin);
@@ -576,13 +576,24 @@ fn welcome(
 }
 
 /// Returns a hint stating whether the server is serving rows yet, and what to do next.
-fn first_hint(cell: &Cell, config: &CheckedConfig, addrs: &Addresses) -> String {
+fn first_hint(
+    cell: &Cell,
+    config: &CheckedConfig,
+    addrs: &Addresses,
+    imports: &[import::once::Load],
+) -> String {
     let (http, admin) = (local(addrs.http), local(addrs.admin));
     let scheme = config.scheme();
     match cell.monitor().readiness() {
-        Readiness::Ready if config.solo && config.access != Access::Users => {
-            format!("ready; try: curl -i -XPUT -d '\"hello\"' 'http://{http}/table/0x1?key=a'")
-        }
+        Readiness::Ready if config.solo && config.access != Access::Users => match imports.first() {
+            Some(load) => format!(
+                "serving; once the import has finished, try: curl 'http://{http}/{}?limit=3'",
+                load.table
+            ),
+            None => format!(
+                "ready; try: skein table create notes --url {http} && curl -i -XPUT -d 1 http://{http}/notes/a"
+            ),
+        },
         Readiness::Ready => format!("ready; check the cell with: skein status --url {scheme}://{admin}"),
         // The cohorts normally have no leaders for a short time after startup.
         Readiness::NotReady(_) if !cell.atlas().is_empty() => format!(

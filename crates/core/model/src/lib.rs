@@ -61,7 +61,7 @@ pub use patch::{Patch, PatchFault};
 pub use row::{Slice, SliceError, row_hash};
 pub use schema::{
     RESERVED_NAMES, Retain, Schema, SchemaError, SchemaFault, SchemaProblem, TableSchema, TableSettings,
-    is_table_name,
+    is_table_name, table_name_fault,
 };
 pub use table_events::{Marker, TableConfig, TableEvent, TableState};
 pub use ttl::{Ttl, TtlRule};

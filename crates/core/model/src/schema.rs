@@ -108,6 +108,19 @@ pub fn is_table_name(name: &str) -> bool {
             .is_ok_and(|schema| schema.by_name.len() == 1 && schema.by_name.contains_key(name))
 }
 
+/// The rule that `name` breaks, given that [`is_table_name`] rejects it.
+pub fn table_name_fault(name: &str) -> String {
+    match name.chars().find(|it| !it.is_ascii_alphanumeric() && !"_$".contains(*it)) {
+        Some(character) => format!("{character:?} is not allowed; use letters, digits, _ and $"),
+        None if name.is_empty() => "a name cannot be empty".to_owned(),
+        None if name.starts_with(|it: char| it.is_ascii_digit()) => {
+            "a name cannot start with a digit".to_owned()
+        }
+        None if NAME_BYTES_MAX < name.len() => format!("a name can have at most {NAME_BYTES_MAX} characters"),
+        None => "this name is reserved by the server".to_owned(),
+    }
+}
+
 fn clause(name: &str, id: TableId) -> String {
     format!("table {name} {{ id: 0x{:X}; }};\n", id.0)
 }

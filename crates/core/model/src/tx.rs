@@ -317,7 +317,10 @@ impl Refusal {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum TxIdError {
     /// The text is empty or contains a character that is not a hexadecimal digit.
-    #[error("a transaction ID must be a hexadecimal number without a prefix, or a UUID")]
+    #[error(
+        "a transaction ID must be a hexadecimal number without a prefix, or a UUID; for other text, use \
+         Idempotency-Key"
+    )]
     Malformed,
     /// The number has more than [`TX_ID_DIGITS_MAX`] digits.
     #[error("a transaction ID can have at most {TX_ID_DIGITS_MAX} hexadecimal digits")]

@@ -187,10 +187,7 @@ impl Tables {
 #[non_exhaustive]
 pub enum TableError {
     /// The table name is invalid.
-    #[error(
-        "invalid table name {name:?}: a name may contain only letters, digits, _ and $, must not \
-         start with a digit, and must not be reserved by the server"
-    )]
+    #[error("invalid table name {name:?}: {}", skein_model::table_name_fault(name))]
     Name {
         /// The invalid name.
         name: String,

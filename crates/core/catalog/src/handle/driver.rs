@@ -131,6 +131,7 @@ async fn gather_members(inner: Arc<Inner>) {
                         Some(waits_for) => {
                             tracing::info!("the members of the catalog are changing; waiting for {waits_for}")
                         }
+                        None if reported.is_none() => {}
                         None => tracing::info!("the catalog has moved to its new members"),
                     },
                     // The new leader will continue the change.

@@ -15,7 +15,7 @@ pub(crate) fn of_move(cohort: &Cohort, led: Option<&LedStatus>) -> Option<MoveSt
         return None;
     }
     let waits_for = match (cohort, led) {
-        (Cohort::Issuing { .. }, _) => Some("a quorum of every cohort to confirm the plan".to_owned()),
+        (Cohort::Issuing { .. }, _) => Some("all cohorts to receive the new atlas".to_owned()),
         (_, Some(led)) => led.waits_for.clone(),
         (_, None) => Some("a response from the cohort's leader".to_owned()),
     };
@@ -51,9 +51,7 @@ pub(crate) fn of_import(
     let import = to.and_then(|to| to.import);
     let this = import.filter(|import| import.slice == slice);
     let waits_for = match (cohort, to) {
-        (Cohort::Issuing { .. }, _) => {
-            Some("a quorum of every cohort, old and new, to confirm the plan".to_owned())
-        }
+        (Cohort::Issuing { .. }, _) => Some("all old and new cohorts to receive the new atlas".to_owned()),
         (_, None) => Some("a response from the new cohort's leader".to_owned()),
         (Cohort::Returning { .. }, Some(_)) => Some("the new cohorts to confirm the cancellation".to_owned()),
         (_, Some(_)) if import.is_some() && this.is_none() => {

@@ -480,6 +480,9 @@ fn a_name_is_one_word_that_the_server_does_not_use() {
     }
     assert!(!is_table_name("a { id: 9; }; table b"), "a name cannot bring a table of its own");
     assert!(!is_table_name("a /* */"));
+    for (name, fault) in [("user-sessions", "'-'"), ("1a", "start with a digit"), ("metrics", "reserved")] {
+        assert!(table_name_fault(name).contains(fault), "{name}");
+    }
 }
 
 #[test]

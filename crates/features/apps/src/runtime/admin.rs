@@ -16,7 +16,7 @@ use skein_catalog::{CatalogError, Command, Refusal};
 use skein_cell::{Cell, Job, JobReport, JobResult, Next, Placement, RequestError, ScanRequest};
 use skein_model::apps::{App, AppChange, AppLimits, AppState, AppVersion, Code, Manifest, STATE_KEY};
 use skein_model::system_tables::{APP_CODE, APP_EVENTS};
-use skein_model::{ContentType, Expect, RowOp, Value, WriteOp, is_table_name};
+use skein_model::{ContentType, Expect, RowOp, Value, WriteOp, is_table_name, table_name_fault};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
@@ -69,11 +69,12 @@ impl Apps {
     ) -> BoxFuture<'a, Result<Arc<App>, AdminError>> {
         Box::pin(async move {
             if !is_table_name(name) || 64 < name.len() {
-                let why = format!(
-                    "invalid app name {name:?}: use up to 64 letters, digits and underscores, and avoid \
-                     names reserved by the server"
-                );
-                return Err(AppError::Invalid(why).into());
+                let why = if 64 < name.len() {
+                    "a name can have at most 64 characters".to_owned()
+                } else {
+                    table_name_fault(name)
+                };
+                return Err(AppError::Invalid(format!("invalid app name {name:?}: {why}")).into());
             }
             self.refresh(step_deadline()).await?;
             let before = self.known_app(name).ok();

@@ -133,7 +133,9 @@ fn show_read(
         let problem = Problem::new(
             Kind::RowNotFound,
             match reply.time {
-                TxClock::ZERO => format!("The row {} was never written.", row.display(view)),
+                TxClock::ZERO => {
+                    format!("The row {} does not exist at the read timestamp.", row.display(view))
+                }
                 time => format!("The row {} was deleted or expired at {time}.", row.display(view)),
             },
         );

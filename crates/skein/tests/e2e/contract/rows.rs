@@ -184,7 +184,7 @@ fn deleting_what_is_not_there_succeeds_and_leaves_a_tombstone() {
     assert!(first < second);
     let before = (first - 1).to_string();
     let missing = table.ask("GET", "never", &[("Read-TxClock", &before)], "");
-    problem_saying(&missing, 404, "row-not-found", "never written");
+    problem_saying(&missing, 404, "row-not-found", "does not exist");
     assert_eq!((missing.number("value-txclock"), missing.number("read-txclock")), (0, first - 1));
 }
 

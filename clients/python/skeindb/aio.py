@@ -200,9 +200,9 @@ class Client:
         await self._do(schema.create_table, table, wanted, exist_ok)
         return table
 
-    async def drop_table(self, name: str | int) -> None:
-        """Drops a table. `skein table restore` can undo this within the retention period."""
-        await self._do(schema.drop_table, TableName(name))
+    async def drop_table(self, name: str | int) -> bool:
+        """Drops a table, and returns whether it existed. `skein table restore` can undo this."""
+        return await self._do(schema.drop_table, TableName(name))
 
     async def call(
         self,
@@ -435,9 +435,9 @@ class Table(TypedTable[V]):
         """
         await self._client._do(schema.create_index, self, name, pointer, unique)
 
-    async def drop_index(self, name: str) -> None:
-        """Drops an index. The rows are unchanged."""
-        await self._client._do(schema.drop_index, self, name)
+    async def drop_index(self, name: str) -> bool:
+        """Drops an index, and returns whether it existed. The rows are unchanged."""
+        return await self._client._do(schema.drop_index, self, name)
 
     @opening
     async def lock(

@@ -241,9 +241,9 @@ class Client:
         self._do(schema.create_table, table, wanted, exist_ok)
         return table
 
-    def drop_table(self, name: str | int) -> None:
-        """Drops a table. `skein table restore` can undo this within the retention period."""
-        self._do(schema.drop_table, TableName(name))
+    def drop_table(self, name: str | int) -> bool:
+        """Drops a table, and returns whether it existed. `skein table restore` can undo this."""
+        return self._do(schema.drop_table, TableName(name))
 
     def call(
         self,
@@ -458,9 +458,9 @@ class Table(TypedTable[V]):
         """
         self._client._do(schema.create_index, self, name, pointer, unique)
 
-    def drop_index(self, name: str) -> None:
-        """Drops an index. The rows are unchanged."""
-        self._client._do(schema.drop_index, self, name)
+    def drop_index(self, name: str) -> bool:
+        """Drops an index, and returns whether it existed. The rows are unchanged."""
+        return self._client._do(schema.drop_index, self, name)
 
     def lock(self, key: Key, *, ttl: Duration, timeout: float | timedelta | None = None) -> Lock:
         """Acquires a lock that is stored in the row `key`, and expires after `ttl`.

@@ -37,8 +37,8 @@ async def test_a_table_is_created_with_its_settings_and_dropped(connect, solo, n
     settings.update(ttl=3600, retain=timedelta(days=7))
     await done(db.create_table(name, **settings, exist_ok=True))
 
-    await done(db.drop_table(name))
-    for call in lambda: table.get("a"), lambda: db.drop_table(name):
+    assert [await done(db.drop_table(name)) for _ in range(2)] == [True, False]
+    for call in lambda: table.get("a"), lambda: table.drop_index("n"):
         with pytest.raises(skeindb.Refused, match="table-not-found"):
             await done(call())
     await done(db.create_table(name, ttl=60))
@@ -55,10 +55,9 @@ async def test_an_index_covers_existing_rows_and_is_never_redefined(connect, sol
         with pytest.raises(skeindb.SchemaMismatch):
             await done(table.create_index("n", **other))
     assert (await done(table.query("n", 1).first())).key == "a"
-    await done(table.drop_index("n"))
-    for call in table.query("n").first, lambda: table.drop_index("n"):
-        with pytest.raises(skeindb.Refused, match="index-not-found"):
-            await done(call())
+    assert [await done(table.drop_index("n")) for _ in range(2)] == [True, False]
+    with pytest.raises(skeindb.Refused, match="index-not-found"):
+        await done(table.query("n").first())
 
 
 def test_duplicates_that_block_a_unique_index_are_reported(db, name):
@@ -97,7 +96,7 @@ def test_retries_recognise_their_own_table_and_spare_its_successor(solo, db, nam
     client.create_table(name, unique=["n"])
     assert proxy.cut.lost
     proxy.cut = lose_first(b"DELETE", lambda: db.create_table(name).put("new", 1))
-    client.drop_table(name)
+    assert client.drop_table(name)
     assert db.table(name).get("new")
     proxy.cut = lambda request, _: 0 if request.startswith(b"DELETE") else None
     with pytest.raises(skeindb.OutcomeUnknown, match="schema change"):

@@ -157,12 +157,14 @@ def create_table(
     yield from _await_indexes(admin, table.name, settings)
 
 
-def drop_table(peers: Peers, table: TableName, deadline: float) -> Steps[None]:
+def drop_table(peers: Peers, table: TableName, deadline: float) -> Steps[bool]:
     admin = Admin(peers, deadline)
+    if not (found := (yield from _find(admin, table.name))):
+        return False
     # Use the ID, so that a retry cannot drop a new table that has taken the name.
-    found = yield from _describe(admin, table.name)
     yield from admin.send(Call("DELETE", _path(found.id)), "table-not-found")
     peers.cache = Cache(peers.settings.cache_bytes)
+    return True
 
 
 def create_index(
@@ -177,9 +179,10 @@ def create_index(
     yield from _await_indexes(admin, found.id, settings)
 
 
-def drop_index(peers: Peers, table: TableName, name: str, deadline: float) -> Steps[None]:
+def drop_index(peers: Peers, table: TableName, name: str, deadline: float) -> Steps[bool]:
     admin = Admin(peers, deadline)
     found = yield from _describe(admin, table.name)
     if not (setting := found.index_setting(name)):
-        raise Refused(404, "index-not-found", f"Table {found.name} has no index {name}.", "")
+        return False
     yield from admin.send(Call("PATCH", _path(found.name), "", _body({setting: None})))
+    return True

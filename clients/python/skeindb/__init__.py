@@ -38,6 +38,7 @@ from .errors import (
     Stale,
     Unavailable,
     Unusable,
+    WriteConflict,
     WrongCell,
 )
 from .sync import Client, Download, Lock, Matches, Part, Scan, Table, Transaction, Watch, connect
@@ -82,6 +83,7 @@ __all__ = [
     "Unusable",
     "Version",
     "Watch",
+    "WriteConflict",
     "Written",
     "WrongCell",
     "connect",

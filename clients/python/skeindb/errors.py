@@ -147,6 +147,18 @@ class Contention(Error):
         self.tries = tries
 
 
+class WriteConflict(Error):
+    """A row changed during a distributed write. Other rows of the frame may have been written."""
+
+    def __init__(self, key: str) -> None:
+        super().__init__(
+            f"row {key!r} changed after the job started, and was not overwritten: another client "
+            "wrote it, the frame repeats the key, or a retried task computed a different value. "
+            'Other rows may have been written. Run the job again, or set on_conflict to "skip"'
+        )
+        self.key = key
+
+
 class WrongCell(Error):
     """All peers that responded belong to another cell."""
 

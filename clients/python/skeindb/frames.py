@@ -7,7 +7,7 @@ which `write_frame` reverses. The argument `values` changes the columns:
 
 | `values` | columns |
 | --- | --- |
-| `None` | inferred from all rows; for streams, Dask and Spark, from the first rows |
+| `None` | inferred from all rows; for streams, Dask, Ray and Spark, from the first rows |
 | a `pyarrow.Schema` | these fields; others are left out |
 | a `pyarrow.DataType` | `value`, of this type |
 | `"json"` | `value` with the JSON text, for values that have no common type |
@@ -36,7 +36,7 @@ except ImportError as why:
 from .core import streams
 from .core.rows import value_text
 from .core.streams import Query
-from .core.values import JSON, Key, Large, blob_of, key_bytes, version_of
+from .core.values import JSON, Key, Large, TableName, blob_of, key_bytes, version_of
 from .errors import Decode, Invalid
 
 if TYPE_CHECKING:
@@ -173,6 +173,8 @@ class Layout:
         except pa.ArrowException as why:
             raise Decode(f"the values have no common type ({why}); {_ADVICE}") from None
         shown = table.schema if self.sampled is None else self.sampled
+        if table["key"].type != shown.field("key").type:
+            raise Decode("some keys are not UTF-8; exclude them, or in Spark declare `key binary`")
         if not table.schema.equals(shown):
             found = table.schema.to_string(show_schema_metadata=False)
             raise Decode(f"later rows differ in type from the first ones; {_ADVICE}\n{found}")
@@ -229,13 +231,50 @@ def to_pandas(table: pa.Table) -> Any:
 
 
 def sample(scan: Scan[Any], values: Values) -> Layout:
-    """A layout with a fixed schema, which Dask and Spark need before they read."""
+    """A layout with a fixed schema, which distributed engines need before they read."""
     layout = Layout.of(scan._query, values)
     return replace(layout, sampled=layout.parse(next(scan._lines(BLOCK_BYTES), b"")).schema)
 
 
+def untyped_parts(scan: Scan[Any]) -> list[Part[Any]]:
+    """Frames do not use the model, so the workers need not be able to import it."""
+    query = replace(scan._query, table=TableName(scan._query.table.name))
+    return [replace(it, _query=query) for it in scan.parts()]
+
+
+def declared(schema: pa.Schema, text: str | None) -> Layout:
+    """The layout for a frame whose columns, including `key`, the application has declared."""
+    fields = [it for it in schema if it.name not in ("key", "time", "author", "deleted")]
+    if text or not fields:
+        layout = Layout(True, text=text or "bytes")
+    elif [it.name for it in fields] == ["value"]:
+        layout = Layout(True, type=fields[0].type)
+    else:
+        layout = Layout(True, type=pa.struct([it.with_name(field_name(it.name)) for it in fields]))
+    parsed = layout.parse(b"").schema
+    if "key" not in schema.names or schema.field("key").type == pa.binary():
+        parsed = parsed.set(0, pa.field("key", pa.binary()))
+    layout = replace(layout, sampled=parsed)
+    if unknown := set(schema.names) - set(layout.join([]).column_names):
+        raise Invalid("schema", f"with values={text}, there are no columns {sorted(unknown)}")
+    return layout
+
+
+def _even_blocks(pieces: Iterator[bytes]) -> Iterator[bytes]:
+    """Cuts lines into blocks whose boundaries do not depend on how the network delivered them."""
+    rest = b""
+    for piece in pieces:
+        rest += piece
+        while end := rest.find(b"\n", BLOCK_BYTES) + 1:
+            yield rest[:end]
+            rest = rest[end:]
+    if rest:
+        yield rest
+
+
 def blocks(layout: Layout, part: Part[Any]) -> Iterator[pa.Table]:
-    for lines in part.open()._lines(BLOCK_BYTES):
+    """Every attempt yields the same blocks, because Ray keeps a failed task's first outputs."""
+    for lines in _even_blocks(part.open()._lines(BLOCK_BYTES)):
         yield layout.join([layout.parse(lines)])
 
 
@@ -248,7 +287,7 @@ def to_dask(scan: Scan[Any], values: Values) -> Any:
 
     layout = sample(scan, values)
     meta = to_pandas(layout.join([]))
-    return dask.dataframe.from_map(partial(_partition, layout), scan.parts(), meta=meta)
+    return dask.dataframe.from_map(partial(_partition, layout), untyped_parts(scan), meta=meta)
 
 
 class Stream:

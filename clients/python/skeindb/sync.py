@@ -13,7 +13,7 @@ from contextlib import closing, suppress
 from dataclasses import dataclass, replace
 from datetime import timedelta
 from time import monotonic, sleep
-from typing import IO, TYPE_CHECKING, Any, Generic, TypeVar, overload
+from typing import IO, TYPE_CHECKING, Any, Generic, Literal, TypeVar, overload
 
 from .core import apps, batch, bulk, large, requests, rows, schema, streams
 from .core.batch import Batch, MergeOrSteps, Op, Unchanged, op
@@ -56,6 +56,7 @@ if TYPE_CHECKING:
     import pandas
     import polars
     import pyarrow
+    import ray.data
 
     from .frames import Stream, Values
 
@@ -450,6 +451,24 @@ class Table(TypedTable[V]):
             self._client._do(bulk.write, it, resolved)
         return sum(len(it.keys) for it in batches)
 
+    def write_partitions(
+        self,
+        frame: dask.dataframe.DataFrame | ray.data.Dataset,
+        *,
+        key: str = "key",
+        value: str | None = None,
+        expires: Expires = None,
+        on_conflict: Literal["error", "skip"] = "error",
+    ) -> int:
+        """Writes a Dask frame or Ray dataset from its workers, and returns the number of its rows.
+
+        Columns are stored as by `write_frame`. Each key is written at most once, even if tasks are
+        retried. A row that changes during the call is kept, and by default raises `WriteConflict`.
+        """
+        from .engines import WriteJob
+
+        return WriteJob(self, key, value, expires, on_conflict).run(frame)
+
     def create_index(self, name: str, pointer: str | None = None, *, unique: bool = False) -> None:
         """Creates an index on a JSON Pointer, by default `/name`, unless the same index exists.
 
@@ -708,9 +727,13 @@ class Scan(_Rows[V]):
         """A lazy frame with one partition for each slice."""
         from . import frames
 
-        # Frames do not use the model, so the workers need not be able to import it.
-        query = replace(self._query, table=TableName(self._query.table.name))
-        return frames.to_dask(Scan(self._client, query, self._slices), values)
+        return frames.to_dask(self, values)
+
+    def to_ray(self, values: Values = None) -> ray.data.Dataset:
+        """A lazy dataset with one read task for each slice."""
+        from . import _ray
+
+        return _ray.read(self, values)
 
     def parts(self) -> list[Part[V]]:
         """One part for each slice, to be read in other processes."""
@@ -719,7 +742,7 @@ class Scan(_Rows[V]):
 
 @dataclass(frozen=True)
 class Part(Generic[V]):
-    """One slice of a snapshot. It can be pickled, and then includes the client's token."""
+    """One slice of a snapshot. A process that unpickles it uses its own `SKEIN_TOKEN`."""
 
     _settings: Settings
     _query: Query
@@ -727,13 +750,17 @@ class Part(Generic[V]):
 
     def open(self) -> Scan[V]:
         """Connects to the cell, and returns the rows of this slice."""
-        client = Client(Peers(self._settings))
-        client._do(requests.hello)
-        return Scan(client, self._query, range(self.number, self.number + 1))
+        return Scan(_reconnect(self._settings), self._query, range(self.number, self.number + 1))
+
+
+def _reconnect(shared: Settings) -> Client:
+    client = Client(Peers(shared))
+    client._do(requests.hello_from_worker)
+    return client
 
 
 def _parts(peers: Peers, timeout: float, query: Query, slices: range) -> list[Part[Any]]:
-    shared = replace(peers.settings, cell=peers.cell, timeout=timeout, cache_bytes=0)
+    shared = peers.worker_settings(timeout)
     query = replace(query, table=TableName(query.table.name, query.table._model))
     return [Part(shared, query, number) for number in slices]
 

@@ -1,5 +1,6 @@
 """Tokens, TLS and the identity of the cell."""
 
+import pickle
 import subprocess
 
 import pytest
@@ -81,3 +82,16 @@ def test_the_admin_port_serves_as_a_contact_too(solo):
         table = db.create_table("through_admin")
         table.put("a", 1)
         assert table.get("a").value == 1
+
+
+def test_a_pickled_part_uses_the_token_of_the_process_that_reads_it(start, monkeypatch):
+    peer = start()
+    token = peer.command("user", "add", "boss", "--grant", "all")
+    table = skeindb.connect(peer.http, token=token).table(1)
+    table.put("a", 1)
+    [part] = table.scan().parts()
+    assert token.encode() not in (pickled := pickle.dumps(part)) and token not in repr(part)
+    with pytest.raises(skeindb.Refused, match="set SKEIN_TOKEN on each worker"):
+        pickle.loads(pickled).open()
+    monkeypatch.setenv("SKEIN_TOKEN", token)
+    assert [row.key for row in pickle.loads(pickled).open()] == ["a"]

@@ -70,7 +70,8 @@ print(*{name.split(".")[0] for name in set(sys.modules) - before} - sys.stdlib_m
 def test_both_shells_have_the_same_methods():
     def methods(it):
         found = inspect.getmembers(it, inspect.isfunction)
-        public = {name for name, _ in found if name[0] != "_"} - {"to_dask", "to_stream"}
+        blocking = {"to_dask", "to_ray", "to_stream", "write_partitions"}
+        public = {name for name, _ in found if name[0] != "_"} - blocking
         parameters = {name: inspect.signature(getattr(it, name)).parameters for name in public}
         return {
             name: [(p.name, p.kind, p.default) for p in it.values()]
@@ -86,7 +87,7 @@ def test_the_examples_of_the_readme_run(skein_server, tmp_path):
     (app := tmp_path / "greeter.js").write_text("export const greet = (it) => `Hello, ${it.name}`")
     skein_server.deploy(app)
     readme = (Path(__file__).parents[1] / "README.md").read_text()
-    blocks = [it for it in re.findall(r"```python\n(.*?)```", readme, re.S) if "spark" not in it]
+    blocks = re.findall(r"```python\n(.*?)```", readme, re.S)
     assert 5 <= len(blocks)
     code = "\n".join(blocks).replace("localhost:7070", skein_server.url)
     subprocess.run([sys.executable, "-c", code], check=True, timeout=60)

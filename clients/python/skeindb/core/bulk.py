@@ -27,8 +27,13 @@ BATCH_BYTES = 1 << 20
 
 
 class EncodedBatch(NamedTuple):
-    body: bytes
+    ops: list[bytes]
     keys: list[bytes]
+
+    def unless_changed(self, since: int, or_skip: bool = False) -> EncodedBatch:
+        """A row with a version after `since` fails the batch, or with `or_skip`, is left out."""
+        end = b',"conditionTxClock":%d%s}' % (since, b',"orSkip":true' if or_skip else b"")
+        return self._replace(ops=[it[:-1] + end for it in self.ops])
 
 
 def _encode_row(table: TableName, it: Op, job: str | None) -> bytes:
@@ -72,7 +77,7 @@ def prepare(
             size = 0
         batches[-1].append(key)
         size += len(ops[key])
-    return [EncodedBatch(b"[%s]" % b",".join(ops.pop(key) for key in it), it) for it in batches]
+    return [EncodedBatch([ops[key] for key in it], it) for it in batches]
 
 
 class Job(NamedTuple):
@@ -101,11 +106,11 @@ def resolve_job(
 def write(peers: Peers, batch: EncodedBatch, job: Job | None, deadline: float) -> Steps[None]:
     from hashlib import sha256
 
-    call, backoff = Call("POST", "/batch-write", "", batch.body), requests.Backoff()
+    call = Call("POST", "/batch-write", "", b"[%s]" % b",".join(batch.ops))
     if job is None:
         yield from requests.write(peers, call, None, deadline)
         return
-    keys = [key_text(key) for key in batch.keys]
+    keys, backoff = [key_text(key) for key in batch.keys], requests.Backoff()
     # An aborted ID stays aborted, so every retry of the task follows the same sequence of IDs.
     for attempt in itertools.count():
         id = sha256(json.dumps([attempt, job.name, job.table_id, keys]).encode()).hexdigest()

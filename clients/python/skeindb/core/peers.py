@@ -11,6 +11,7 @@ import json
 import os
 import threading
 import weakref
+from dataclasses import replace
 from time import monotonic
 from typing import Any
 
@@ -95,6 +96,13 @@ class Peers:
 
     def close(self) -> None:
         _close(self._idle)
+
+    def worker_settings(self, timeout: float) -> Settings:
+        """Settings for other processes. They list all peers, because a contact may fail first."""
+        contacts = tuple(dict.fromkeys([*self.settings.contacts, *self.topology.addresses]))
+        return replace(
+            self.settings, contacts=contacts, cell=self.cell, timeout=timeout, cache_bytes=0
+        )
 
     def saw(self, response: HttpResponse) -> None:
         time = max(response.number("value-txclock") or 0, response.number("read-txclock") or 0)

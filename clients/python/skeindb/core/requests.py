@@ -176,3 +176,13 @@ def hello(peers: Peers, deadline: float) -> Steps[None]:
     response = yield from run(peers, Call("GET", "/flock"), None, deadline)
     if response.status != 200:
         raise response.error()
+
+
+def hello_from_worker(peers: Peers, deadline: float) -> Steps[None]:
+    try:
+        yield from hello(peers, deadline)
+    except Refused as error:
+        if error.status != 401:
+            raise
+        detail = f"{error.detail} Tokens are not sent to workers; set SKEIN_TOKEN on each worker."
+        raise Refused(error.status, error.kind, detail, error.request_id) from None

@@ -1,4 +1,4 @@
-"""The settings of a client. They can be pickled, so other processes can connect with them."""
+"""The settings of a client. They can be pickled for other processes, except for the token."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import os
 import re
 from collections.abc import Iterable
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from ..errors import Invalid
 from .values import header_text
@@ -27,6 +27,11 @@ def parse_address(text: str) -> tuple[str, bool] | None:
     return (f"{found[2] or 'localhost'}:{port}", is_tls) if 0 < port < 65536 else None
 
 
+def _token(given: str | None) -> str | None:
+    token = os.environ.get("SKEIN_TOKEN") if given is None else given
+    return header_text("token", token.strip()) if token else None
+
+
 @dataclass(frozen=True)
 class Settings:
     contacts: tuple[str, ...]
@@ -38,6 +43,13 @@ class Settings:
     attempt_timeout: float
     cache_bytes: int
     admin: str | None
+
+    def __getstate__(self) -> dict[str, Any]:
+        # Engines store pickled tasks on disk, and send them over unencrypted connections.
+        return {**self.__dict__, "token": None}
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        self.__dict__.update(state, token=_token(None))
 
     def tls(self) -> SSLContext | None:
         if not self.is_tls:
@@ -81,12 +93,11 @@ def settings(
     for what, seconds in ("timeout", timeout), ("attempt_timeout", attempt_timeout):
         if not 0 < seconds:
             raise Invalid(what, "it must be greater than zero")
-    token = os.environ.get("SKEIN_TOKEN") if token is None else token
     ca = os.environ.get("SKEIN_CA") if ca is None else ca
     return Settings(
         contacts=tuple(address for address, _ in addresses),
         is_tls=addresses[0][1],
-        token=header_text("token", token.strip()) if token else None,
+        token=_token(token),
         ca=os.fspath(ca) if ca else None,
         cell=cell,
         timeout=timeout,

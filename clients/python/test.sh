@@ -1,8 +1,8 @@
 #!/usr/bin/env bash
 # Tests the Python client against the binary in $SKEIN, by default target/debug/skein.
 #
-#   test.sh              style, types, and all tests of the built wheel but Spark and Celery
-#   test.sh --heavy      Spark and Celery; needs Java 17
+#   test.sh              style, types, and all tests of the built wheel but the heavy ones
+#   test.sh --heavy      Spark, Dask and Ray clusters, and Celery; needs Java 17, unshare and ip
 #   test.sh --versions   Python 3.10 to 3.14 from conda-forge, with only the wheel and pytest
 #   test.sh --measure    a million rows into polars, against curl; use a release build
 #
@@ -24,6 +24,8 @@ python3 -c 'import sys, venv; sys.exit(sys.version_info < (3, 11))' ||
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 export PYTHONPYCACHEPREFIX=$work/bytecode UV_NATIVE_TLS=1 UV_LINK_MODE=symlink
+# Spark and Ray resolve symbolic links to find their own files.
+[ "$mode" != --heavy ] || UV_LINK_MODE=hardlink
 unset PYTHONDONTWRITEBYTECODE
 cd "$here"
 python3 -m pip install -q --root-user-action ignore --target "$work/uv" uv==0.13.15 ||
@@ -53,8 +55,12 @@ uv pip install -r tests/requirements.txt "$wheel"
 case $mode in
 --heavy)
     command -v java > /dev/null || skip "Spark needs Java"
-    uv pip install pyspark==4.3.0 celery==5.7.0
-    pytest "${options[@]}" tests/test_heavy.py "$@"
+    # The namespaces confine the engines to loopback, and end all their processes with the tests.
+    isolated=(unshare --map-root-user --net --pid --mount-proc --kill-child)
+    "${isolated[@]}" ip link set lo up || skip "cannot create a network namespace"
+    uv pip install -r tests/requirements-heavy.txt
+    "${isolated[@]}" bash -c 'ip link set lo up && "$@"; exit' - \
+        pytest "${options[@]}" tests/test_heavy.py "$@"
     ;;
 --measure)
     python tests/measure.py

@@ -27,7 +27,7 @@ def three(tmp_path_factory):
     try:
         for host in "123":
             hail = ["--hail", f"1={peers[0].peer}"] if peers else []
-            peers.append(Peer(folder / host, "--cell", "0xCE11", "--host", host, *hail))
+            peers.append(Peer(folder / host, "--cell", "0xCE11", "--host", host, "--open", *hail))
         eventually(lambda: spread(peers[0], 2))
         yield peers
     finally:

@@ -13,9 +13,9 @@ use skein_server::route::Port;
 use skein_server::{ServerConfig, View};
 
 /// The Content Security Policy: the page loads nothing from other hosts, runs no inline scripts,
-/// and cannot be embedded in a frame.
+/// and cannot be embedded in a frame. Previews of stored images and video use `blob:` URLs.
 const POLICY: &str = "default-src 'none'; script-src 'self'; connect-src 'self'; style-src 'self'; \
-     img-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
+     img-src 'self' blob:; media-src blob:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
 
 /// Serves browser pages: the console on the admin port, and the landing page on the data port.
 pub(crate) fn page(view: &View<'_>, port: Port, path: &str, headers: &HeaderMap) -> Option<Response<Body>> {

@@ -13,6 +13,18 @@ const [COLUMN_GAP, ROW_STEP, MARGIN] = [60, 88, 16];
 /** The character width, and the maximum label length. */
 const [CHARACTER, CHARACTERS_MAX] = [7.3, 22];
 
+/** In seconds. The second threshold is that of the `app-stalled` alert. */
+const [BEHIND_AFTER, STALLED_AFTER] = [5, 60];
+
+/** What is wrong with a handler. Rates alone would miss an event that waits minutes for its retry.
+ * @param {HandlerStatus} handler @returns {["bad" | "warn", string] | undefined} */
+export function trouble({ oldestSeconds, failedPerSecond, dead }) {
+  if (STALLED_AFTER < oldestSeconds) return ["bad", "stalled"];
+  if (failedPerSecond) return ["bad", "failing"];
+  if (dead) return ["bad", `${format.count(dead)} dead`];
+  return BEHIND_AFTER < oldestSeconds ? ["warn", "behind"] : undefined;
+}
+
 /** @param {string} text */
 const cut = (text) => (text.length <= CHARACTERS_MAX ? text : `${text.slice(0, CHARACTERS_MAX - 1)}…`);
 
@@ -97,13 +109,10 @@ function shape({ name, handler, x, y, width }) {
       <rect x=${x} y=${y - LABEL_HEIGHT / 2} width=${width} height=${LABEL_HEIGHT} rx=${LABEL_HEIGHT / 2} />
       <text class="mono" x=${x + 12} y=${y + 4}>${cut(name)}</text></g>`;
   }
-  const { waiting, running, dead, donePerSecond, failedPerSecond } = handler;
-  const last = failedPerSecond
-    ? `, ${format.count(failedPerSecond)}/s failed`
-    : dead
-      ? `, ${format.count(dead)} dead`
-      : "";
-  return svg`<g class=${last ? "bad" : donePerSecond || running ? "info" : ""}><title>${name}</title>
+  const { waiting, running, donePerSecond } = handler;
+  const [tone, label] = trouble(handler) ?? [donePerSecond || running ? "info" : ""];
+  const last = label && svg`, <tspan class="title">${label}</tspan>`;
+  return svg`<g class=${tone}><title>${name}</title>
     <rect x=${x} y=${y - HANDLER_HEIGHT / 2} width=${width} height=${HANDLER_HEIGHT} rx="8" />
     <text class="mono title" x=${x + 12} y=${y - 12}>${cut(name)}</text>
     <text x=${x + 12} y=${y + 6}>${format.count(waiting)} waiting, ${format.count(running)} running</text>

@@ -116,6 +116,26 @@ export function fromBase64(text) {
 /** @param {Key} key */
 export const keyBytes = (key) => (typeof key === "string" ? new TextEncoder().encode(key) : key);
 
+/** Orders keys by their bytes, as the server does.
+ * @param {Key} a @param {Key} b */
+export function compareKeys(a, b) {
+  const [x, y] = [keyBytes(a), keyBytes(b)];
+  const at = x.findIndex((byte, at) => byte !== y[at]);
+  return at < 0 ? x.length - y.length : x[at] - (y[at] ?? -1);
+}
+
+/** Decodes a percent-encoded key, which need not be UTF-8.
+ * @param {string} text @returns {Key} */
+export function unescapeKey(text) {
+  try {
+    return decodeURIComponent(text);
+  } catch {
+    return Uint8Array.from(text.match(/%..|./gs) ?? [], (it) =>
+      it[1] ? parseInt(it.slice(1), 16) : it.charCodeAt(0),
+    );
+  }
+}
+
 /** Escapes the non-printing characters in a key.
  * @param {Key} key */
 export function keyText(key) {

@@ -47,6 +47,22 @@ export function members(text) {
   return found;
 }
 
+/** A three-way merge of objects' top-level fields. Returns undefined if both sides have changed the
+ * same field differently, or if a value is not an object.
+ * @param {[base: string, theirs: string, mine: string]} texts */
+export function merge(...texts) {
+  const [base, theirs, mine] = texts.map((text) => (fault(text) ? undefined : members(text)));
+  if (!base || !theirs || !mine) return undefined;
+  const fields = [];
+  for (const name of new Set([...theirs.keys(), ...mine.keys()])) {
+    const [old, their, my] = [base, theirs, mine].map((it) => it.get(name));
+    if (my !== old && their !== old && my !== their) return undefined;
+    const value = my === old ? their : my;
+    if (value !== undefined) fields.push(`${JSON.stringify(name)}:${value}`);
+  }
+  return `{${fields}}`;
+}
+
 /** Returns the JSON syntax error, if any.
  * @param {string} text */
 export function fault(text) {

@@ -21,6 +21,13 @@ async function open(table, key, [first, last]) {
   throw new api.Problem({ title: "This version no longer exists", detail: "Refresh the page." });
 }
 
+/** Reads a whole version, for a preview. The browser may keep the blob on disk.
+ * @param {string} table @param {Key} key @param {Span} span @param {AbortSignal} signal */
+export async function read(table, key, span, signal) {
+  const stream = (await open(table, key, span)).stream();
+  return new Response(stream.pipeThrough(new TransformStream(), { signal })).blob();
+}
+
 /** Like `store.save`, but from a file or an earlier version.
  * @param {Edit} edit @param {File | Span} from */
 export async function save({ table, key, base, expires }, from) {

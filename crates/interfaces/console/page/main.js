@@ -84,6 +84,7 @@ class Screen {
     event.preventDefault();
     if (this.busy) return;
     this.busy = true;
+    ui.clearToast();
     const done = change(event).catch(ui.toast);
     draw();
     await done;

@@ -13,6 +13,7 @@ export const MENU = [
   { name: "access", title: "Access", key: "u" },
   { name: "atlas", title: "Atlas", key: "a", group: "Cell" },
   { name: "peers", title: "Peers", key: "p" },
+  { name: "groups", title: "Replication", key: "n" },
   { name: "backups", title: "Backups", key: "b" },
   { name: "load", title: "Load", key: "l", group: "Monitoring" },
   { name: "charts", title: "Charts", key: "h" },

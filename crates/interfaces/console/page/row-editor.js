@@ -93,13 +93,25 @@ export function rowEditor(visit, table, key) {
       }}
       @save=${save(start.base)}
     ></skein-editor>`;
+    function mergeButton() {
+      const [before, theirs] = [start.before, newest?.clipped ? undefined : newest?.content];
+      if (!draft || !before || !theirs || !("json" in before && "json" in theirs)) return nothing;
+      const merged = json.merge(before.json, theirs.json, draft.text);
+      if (merged === undefined) return nothing;
+      const merge = () => {
+        const base = { ...start, base: readTime, before: theirs };
+        drafts.set(id, { text: json.pretty(merged), original: json.pretty(theirs.json), base });
+        visit.draw();
+      };
+      return html`<button class="primary" @click=${merge}>Merge their changes into mine</button>`;
+    }
     const conflict =
       isOvertaken &&
       html`${ui.notice(
           "warn",
           "This row changed while you were editing",
           "Your edit has not been saved. If you save it now, the other version remains in the history.",
-          html`<button @click=${save(readTime)}>Save mine as the next version</button>`,
+          html`${mergeButton()}<button @click=${save(readTime)}>Save mine as the next version</button>`,
         )}
         <div class="card">
           ${difference([`Theirs: ${newest ? versionName(newest) : "no value"}`, readable(newest?.content)], ["Yours", draft.text])}

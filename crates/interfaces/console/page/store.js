@@ -5,6 +5,12 @@
 import * as api from "./api.js";
 import { fromBase64, keyBytes } from "./format.js";
 
+/** @typedef {Record<string, string | number | undefined>} Params already percent-encoded */
+/** One page of rows. If more rows follow, `next` is their encoded position, and `more` reads them
+ * from the same snapshot.
+ * @typedef {{rows: Version[], lines: string[], time: number, now: number, next?: string,
+ *   more?: () => Promise<Scanned>}} Scanned */
+
 const JSON_TYPE = "application/json";
 const VALUE = ',"value":';
 const READ = { timeout: 5000 };
@@ -17,7 +23,7 @@ export const VALUE_BYTES_MAX = 16 << 20;
 export const encode = (key) =>
   Array.from(keyBytes(key), (byte) => `%${byte.toString(16).padStart(2, "0")}`).join("");
 
-/** @param {string} table @param {Record<string, string | number | undefined>} params already encoded */
+/** @param {string} table @param {Params} params */
 export function path(table, params) {
   const query = Object.entries(params).flatMap(([name, value]) =>
     value === undefined ? [] : `${name}=${value}`,
@@ -41,26 +47,28 @@ function parse(text) {
   return { ...version, clipped, content };
 }
 
-/** @param {string} table @param {Record<string, string | number | undefined>} params */
-async function lines(table, params) {
-  const response = await api.request("GET", path(table, params), {
-    headers: { Accept: "application/x-ndjson" },
-  });
+/** The parameter that takes the position of the next page.
+ * @param {Params} params */
+export const cursorName = ({ by, reverse }) => (by ? "next" : reverse === undefined ? "key" : "end");
+
+/** @param {string} url @param {string} cursor @returns {Promise<Scanned>} */
+async function readPage(url, cursor) {
+  const response = await api.request("GET", url, { headers: { Accept: "application/x-ndjson" } });
+  const lines = (await response.text()).split("\n").filter(Boolean);
+  const link = response.headers.get("Link")?.match(/<(.*?)>/)?.[1];
   return {
-    lines: (await response.text()).split("\n").filter(Boolean),
+    lines,
+    rows: lines.map(parse),
     time: Number(response.headers.get("Read-TxClock")),
     now: Number(response.headers.get("Server-TxClock")),
-    /** The encoded key, or position in an index, with which the next page begins. */
-    next: response.headers.get("Link")?.match(/[?&](?:key|next)=([^&>]*)/)?.[1],
+    next: link?.match(`[?&]${cursor}=([^&]*)`)?.[1],
+    more: link ? () => readPage(new URL(link, response.url).href, cursor) : undefined,
   };
 }
 
 /** One page of a scan, or of a query by index.
- * @param {string} table @param {Record<string, string | number | undefined>} params */
-export async function scan(table, params) {
-  const page = await lines(table, params);
-  return { ...page, rows: page.lines.map(parse) };
-}
+ * @param {string} table @param {Params} params */
+export const scan = (table, params) => readPage(path(table, params), cursorName(params));
 
 /** @param {Key} key */
 const versionsOf = (key) => ({ key: encode(key), end: `${encode(key)}%00`, pick: "between" });

@@ -77,6 +77,8 @@ export interface Peer {
   name?: string | null;
   isMe: boolean;
   health: string;
+  /** The peer did not respond to this status request, whatever gossip reports in `health`. */
+  unresponsive?: boolean;
   peerAddr: string | null;
   httpAddr: string | null;
   build: string | null;
@@ -184,6 +186,11 @@ export interface AppInfo {
   version: number;
   handlers: string;
   builtIn: boolean;
+  paused: boolean;
+  manifest: unknown;
+  /** Whether each secret has a value. */
+  secrets: Record<string, boolean>;
+  warnings?: string[];
   versions: { version: number; time: number }[];
 }
 
@@ -222,6 +229,88 @@ export interface DeadEvent {
   key: string | null;
   time: number;
   error: string;
+  run: string | null;
+  steps: Step[];
+}
+
+export interface Step {
+  name: string;
+  time: number;
+  result: string | null;
+  error: string | null;
+}
+
+export interface WaitingEvent {
+  id: string;
+  handler: string;
+  key: string | null;
+  run: string | null;
+  due: number;
+  attempts: number;
+  error: string | null;
+  steps: Step[];
+  waitsFor: string | null;
+}
+
+export interface Run {
+  id: string;
+  handler: string;
+  time: number;
+  state: string;
+  events: number;
+  error: string | null;
+  workflows: { handler: string; steps: Step[] }[];
+}
+
+export interface GroupStatus {
+  name: string;
+  cell: string;
+  ranges: GroupRange[];
+  links: GroupLink[];
+  findings: {
+    conflictsToday: number;
+    openStrays: number;
+    checks: { with: string; ended: number; differing: number }[];
+  };
+}
+
+export interface GroupRange {
+  table: string;
+  key: string;
+  end: string | null;
+  writer: string;
+  changing: boolean;
+  filling: boolean;
+  cleaning: boolean;
+}
+
+export interface GroupLink {
+  from: string;
+  completeUntil: number | null;
+  lagSeconds: number | null;
+  rowsPerSecond: number;
+  consistent: boolean;
+  lapsed: boolean;
+  waits: string | null;
+  merges: { range: string; rows: number; deletions: number; needsConsent: boolean }[];
+}
+
+export interface GroupWrite {
+  cell: string;
+  time: number;
+}
+
+export interface Conflict {
+  row: string;
+  winner: GroupWrite;
+  loser: GroupWrite;
+}
+
+export interface DivergentWrite {
+  row: string;
+  written: GroupWrite;
+  contentType: string | null;
+  value: string | null;
 }
 
 export interface BackupTarget {

@@ -17,6 +17,7 @@ const ICONS = {
   access: "M3.5 7.2h9v6.3h-9zM5.5 7.2V5a2.5 2.5 0 0 1 5 0v2.2",
   atlas: "M2 4l4-1.5 4 1.5 4-1.5V12l-4 1.5L6 12l-4 1.5zM6 2.5V12M10 4v9.5",
   peers: "M2.5 2.5h11V7h-11zM2.5 9h11v4.5h-11zM5 4.750h.1M5 11.250h.1",
+  groups: "M2.5 5h11L11 2.5M13.5 11h-11L5 13.5",
   backups: "M2 3h12v3H2zM3 6v7.5h10V6M6.5 8.8h3",
   load: "M1.5 8.5h3l2-5.5 3 10 2-4.5h3",
   charts: "M2.5 2.5v11h11M5 10l2.5-3.5 2.5 2L13.5 4",
@@ -41,6 +42,7 @@ export const badge = (tone, text) => html`<span class="badge ${tone}">${icon(ton
 
 /** @param {Peer} peer */
 export function health(peer) {
+  if (peer.health === "healthy" && peer.unresponsive) return badge("warn", "unresponsive");
   if (peer.health === "healthy") return peer.draining ? badge("info", "draining") : badge("good", "healthy");
   return badge(["down", "missing"].includes(peer.health) ? "bad" : "warn", peer.health);
 }
@@ -174,6 +176,13 @@ export const select = (label, options, chosen, choose) =>
     </select>
   </label>`;
 
+/** Links to the sibling views of a page.
+ * @param {string} label @param {[title: unknown, href: string, isCurrent: boolean][]} links */
+export const sections = (label, links) =>
+  html`<nav class="sections" aria-label=${label}>
+    ${links.map(([title, href, isCurrent]) => html`<a href=${href} aria-current=${isCurrent ? "true" : nothing}>${title}</a>`)}
+  </nav>`;
+
 /** A field for a local time. `choose` gets undefined if the user clears it.
  * @param {string} label @param {number | undefined} time @param {(time: number | undefined) => unknown} choose */
 export function timeField(label, time, choose) {
@@ -238,7 +247,7 @@ export function code(text) {
   </div>`;
 }
 
-/** Shows a notification. Errors stay until closed or replaced.
+/** Shows a notification. Errors stay until they are closed or the next action starts.
  * @param {string | Error} what @param {number} [seconds] */
 export function toast(what, seconds = 5) {
   const element = document.createElement("div");
@@ -250,6 +259,8 @@ export function toast(what, seconds = 5) {
   if (typeof what === "string") setTimeout(() => element.remove(), seconds * 1000);
 }
 
+export const clearToast = () => document.getElementById("toasts")?.replaceChildren();
+
 /** Shows a dialog. Resolves to true if the user chooses `action`.
  * @param {string} title @param {unknown} body @param {{action?: string, danger?: boolean}} [options]
  * @returns {Promise<boolean>} */
@@ -260,7 +271,9 @@ export function dialog(title, body, { action, danger } = {}) {
     html`<h2>${title}</h2>
       <div class="stack">${body}</div>
       <div class="actions">
-        <button class="way-out" @click=${() => element.close()}>${action ? "Cancel" : "Close"}</button>
+        <button class="way-out" @click=${() => element.close()}>
+          ${action && !action.startsWith("Cancel") ? "Cancel" : "Close"}
+        </button>
         ${action && html`<button class=${danger ? "danger" : "primary"} @click=${() => element.close("yes")}>${action}</button>`}
       </div>`,
     element,

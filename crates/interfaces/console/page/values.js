@@ -1,6 +1,6 @@
 // How the values of rows are shown.
 
-/** @import { Content, Key, Large, Version } from "./types.js" */
+/** @import { Content, Large, Version } from "./types.js" */
 import * as format from "./format.js";
 import * as json from "./json.js";
 import { html } from "./vendor/lit.js";
@@ -92,12 +92,10 @@ export function preview(version) {
     >`;
 }
 
-/** Downloads a value as opaque bytes, because it may contain a script.
- * @param {Key} key @param {Content} content */
-export function download(key, content) {
-  const bytes = /** @type {Uint8Array<ArrayBuffer>} */ (bytesOf(content));
-  const href = URL.createObjectURL(new Blob([bytes], { type: "application/octet-stream" }));
-  const name = format.keyText(key) + ("json" in content ? ".json" : "");
+/** Downloads data as opaque bytes, because it may contain a script.
+ * @param {string} name @param {BlobPart} data */
+export function download(name, data) {
+  const href = URL.createObjectURL(new Blob([data], { type: "application/octet-stream" }));
   Object.assign(document.createElement("a"), { href, download: name }).click();
   setTimeout(() => URL.revokeObjectURL(href), 60_000);
 }

@@ -1,4 +1,4 @@
-// Large values, indexes and compressed responses, on one server.
+// Large values, previews, queries, exports and forms, on one server.
 
 import assert from "node:assert/strict";
 import { execSync } from "node:child_process";
@@ -6,7 +6,20 @@ import { createHash, randomBytes } from "node:crypto";
 import { readFileSync, writeFileSync } from "node:fs";
 import { dirname } from "node:path";
 import { after, afterEach, before, test } from "node:test";
-import { ask, checkScreen, go, launch, open, press, sees, skein, solo, type, until } from "./support.mjs";
+import {
+  ask,
+  checkScreen,
+  click,
+  go,
+  launch,
+  open,
+  press,
+  sees,
+  skein,
+  solo,
+  type,
+  until,
+} from "./support.mjs";
 
 const FILM = randomBytes(17 << 20);
 const VIDEO = { "Content-Type": "video/mp4" };
@@ -18,7 +31,7 @@ afterEach(async () => {
   const complaints = browser.contexts().flatMap((it) => it.pages().flatMap((page) => page.complaints));
   await Promise.all(browser.contexts().map((it) => it.close()));
   assert.deepEqual(
-    complaints.filter((it) => !/status of (40[13]|416|503)/.test(it)),
+    complaints.filter((it) => !/status of (40[013]|416|503)/.test(it)),
     [],
   );
 });
@@ -26,6 +39,19 @@ afterEach(async () => {
 const hash = (bytes) => createHash("sha256").update(bytes).digest("hex");
 const button = (page, name) => page.getByRole("button", { name, exact: true });
 const setTable = (name, settings) => ask(server.url, "PUT", `admin/tables/${name}`, JSON.stringify(settings));
+
+const keys = (page) => page.locator("tbody th a").allInnerTexts();
+
+async function filter(page, text) {
+  await page.getByLabel("Filter").fill(text);
+  await page.keyboard.press("Enter");
+}
+
+async function exported(page) {
+  const [file] = await Promise.all([page.waitForEvent("download"), click(page, "Export")]);
+  await sees(page, "Exported");
+  return readFileSync(await file.path(), "utf8").trim();
+}
 
 async function assertFilm(key) {
   const response = await ask(server.url, "GET", `table/stock?key=${key}`);
@@ -37,10 +63,14 @@ test("a large value shows its size and type, has no editor, and is streamed into
   await server.put("film", FILM, VIDEO);
   const page = await open(browser, server.url, "/rows?table=stock");
   await sees(page, "video/mp4, 17 MiB");
+  await click(page, "Export");
+  await sees(page, "The value of film exceeds 16 MiB");
   await go(page, "/row?table=stock&key=film&edit=1");
   await sees(page, "video/mp4 · 17 MiB");
   assert.equal(await page.locator("skein-editor").or(button(page, "Edit")).count(), 0);
   await checkScreen(page);
+  await click(page, "Preview");
+  await sees(page, "cannot display the value as video/mp4");
 
   // A test cannot operate the browser's own dialog, so it hands the page a private file.
   await page.evaluate(async () => {
@@ -118,6 +148,134 @@ test("rows are found by an index, page by page", async () => {
   });
   await sees(page, "11 rows as of");
   await checkScreen(page);
+
+  await page.getByLabel("Value is").fill("");
+  await page.getByLabel("Below value").fill("open");
+  await sees(page, "21 rows as of");
+  assert.equal((await exported(page)).split("\n").length, 11, "each row is exported once");
+  await page.getByLabel("From value").fill("b");
+  await sees(page, "10 rows as of");
+  await go(page, "/rows?table=orders&by=tags&reverse=1&where=tags=open");
+  await click(page, "Next page");
+  await sees(page, "10 rows as of");
+  assert.equal((await keys(page))[0], "k009");
+});
+
+test("a filter reports what it has not searched, and an export has every match of one snapshot", async () => {
+  await setTable("numbers", {});
+  const rows = Array.from({ length: 130 }, (_, n) => ({
+    table: "numbers",
+    key: `k+${100 + n}`,
+    op: "update",
+    value: { n, pad: n === 129 ? "x".repeat(70_000) : "" },
+  }));
+  await ask(server.url, "POST", "batch-write", JSON.stringify(rows));
+  const page = await open(browser, server.url, "/rows?table=numbers&reverse=1");
+  await click(page, "Next page");
+  await sees(page, "30 rows as of");
+  assert.equal((await keys(page))[0], "k+129");
+  await filter(page, "n is 7");
+  await sees(page, "Invalid filter");
+  await page.getByLabel("Order").selectOption("Ascending");
+  await filter(page, "n >= 5");
+  await sees(page, "Searched 105 rows; more rows follow");
+  await click(page, "Next page");
+  await sees(page, "skipped 1 value over 64 KiB");
+  assert.equal((await keys(page))[0], "k+205");
+
+  // Short pages make the small table behave like a long one.
+  await page.route(/limit=1000/, (route) =>
+    route.continue({ url: route.request().url().replace("limit=1000", "limit=12") }),
+  );
+  await filter(page, "n > 127");
+  await sees(page, "The search paused after 120 rows");
+  await checkScreen(page);
+  const expected = await skein(["export", "numbers", "--url", server.dataUrl]);
+  await page.route(
+    /tableId/,
+    (route) => ask(server.dataUrl, "DELETE", "numbers/k%2B228").then(() => route.continue()),
+    { times: 1 },
+  );
+  assert.deepEqual((await exported(page)).split("\n"), expected.split("\n").slice(128));
+  assert.equal((await fetch(`${server.dataUrl}numbers/k%2B228`)).status, 404);
+});
+
+test("images and video are previewed, but no stored script gets a URL as a document", async () => {
+  const page = await open(browser, server.url, "/changes");
+  const [png, webm] = await page.evaluate(async () => {
+    const canvas = Object.assign(document.createElement("canvas"), { width: 48, height: 32 });
+    const paint = setInterval(() => canvas.getContext("2d").fillRect(0, 0, 48, 32), 20);
+    const recorder = new MediaRecorder(canvas.captureStream(), { mimeType: "video/webm" });
+    const parts = [];
+    recorder.ondataavailable = ({ data }) => data.size && parts.push(data) === 3 && recorder.stop();
+    recorder.start(20);
+    await new Promise((done) => (recorder.onstop = done));
+    clearInterval(paint);
+    const blobs = [await new Promise((done) => canvas.toBlob(done)), new Blob(parts)];
+    const create = URL.createObjectURL;
+    window.types = [];
+    URL.createObjectURL = (blob) => (types.push(blob.type), create(blob));
+    return Promise.all(blobs.map(async (it) => [...new Uint8Array(await it.arrayBuffer())]));
+  });
+  async function show(key, type, value) {
+    await server.put(key, Buffer.from(value), { "Content-Type": type });
+    await go(page, `/row?table=stock&key=${key}`);
+  }
+  await show("png", "image/png", png);
+  await until("the image", () => page.locator(".media img").evaluate((it) => it.naturalWidth === 48));
+  await show("webm", "video/webm", webm);
+  await until("the video", () => page.locator("video").evaluate((it) => it.videoWidth === 48));
+  const script = '<svg xmlns="http://www.w3.org/2000/svg"><script>alert(1)</script></svg>';
+  for (const [key, type] of Object.entries({
+    svg: "image/svg+xml",
+    disguised: 'image/png; a=",text/html"',
+  })) {
+    await show(key, type, script);
+    await sees(page, script);
+  }
+  assert.deepEqual(await page.evaluate(() => types), ["image/png", "video/webm", "image/png"]);
+});
+
+test("forms add and drop an index and set a TTL, and overwrite no other change", async () => {
+  await setTable("logins", { retain: "3d" });
+  const settings = async () => (await (await ask(server.url, "GET", "admin/tables/logins")).json()).settings;
+  const page = await open(browser, server.url, "/schema");
+  const [row, dialog] = [page.getByRole("row", { name: "logins" }), page.locator("dialog")];
+  await click(row, "Add index…");
+  await dialog.getByLabel("Name").fill("mail");
+  await dialog.getByLabel("Field").fill("no pointer");
+  await dialog.getByLabel("Unique").check();
+  await click(page, "Add the index");
+  await dialog.getByRole("alert").waitFor();
+  await checkScreen(page);
+  await dialog.getByLabel("Field").fill("");
+  await page.keyboard.press("Enter");
+  await sees(page, "mail: unique /mail");
+  await click(row, "Drop the index mail");
+  await click(page, "Drop");
+  await sees(page, "Dropped the index mail");
+  await click(row, "TTL…");
+  await dialog.getByLabel("Default TTL").fill("30m");
+  await dialog.getByLabel("Sliding").check();
+  await click(dialog, "Save");
+  await sees(page, "Set the TTL");
+  assert.deepEqual(await settings(), { retain: "3d", expire: "30m idle" });
+  await click(row, "TTL…");
+  await setTable("logins", { expire: "1h" });
+  await click(dialog, "Save");
+  await dialog.getByText("Another user has changed logins").waitFor();
+  assert.equal((await settings()).expire, "1h");
+});
+
+test("the overview marks an unresponsive peer, and links a stalled app", async () => {
+  const json = await (await ask(server.url, "GET", "admin/status")).json();
+  json.peers[0].unresponsive = true;
+  json.problems = [{ name: "app-stalled", subject: "shop@pack", detail: "a", meaning: "b", action: "c" }];
+  const page = await open(browser, server.url, "/overview");
+  await page.route(/admin\/status/, (route) => route.fulfill({ json }));
+  await sees(page, "unresponsive");
+  await sees(page, "0 of 1");
+  assert.equal(await page.getByText("Open the app").getAttribute("href"), "#/apps?app=shop");
 });
 
 test("the schema shows the states of indexes, and an edit of its compressed text keeps them", async () => {
@@ -144,11 +302,30 @@ test("the schema shows the states of indexes, and an edit of its compressed text
 });
 
 // The last test, because the server has users from here on.
-test("a user who may only get rows sees the size of a large value", async () => {
+test("forms create users and tokens, and a user who may only get rows sees the size of a large value", async () => {
   await server.put("only", FILM, VIDEO);
-  const env = { SKEIN_ADMIN_URL: server.url, SKEIN_DIR: server.dir };
-  await skein(["user", "add", "root", "--grant", "all"], env);
-  const token = await skein(["user", "add", "ann", "--grant", "get stock"], env);
+  const admin = await open(browser, server.url, "/access");
+  async function create(fields) {
+    const dialog = admin.locator("dialog");
+    for (const [label, text] of Object.entries(fields)) await dialog.getByLabel(label).fill(text);
+    await admin.keyboard.press("Enter");
+    const token = await dialog.locator("pre").innerText();
+    await click(dialog, "Close");
+    await sees(admin, token.slice(6, 14));
+    return token;
+  }
+  await click(admin, "Add a user…");
+  const root = await create({ Name: "root" });
+  await click(admin, "Add a user…");
+  await create({ Name: "ann", Permissions: "get stock" });
+  await click(admin.getByRole("row", { name: /^ann/ }), "New token…");
+  const token = await create({ days: "2" });
+  const users = JSON.parse(
+    await skein(["user", "list", "--json", "--url", server.url], { SKEIN_TOKEN: root }),
+  );
+  const { created, ends } = users.flatMap((it) => it.tokens).find((it) => token.includes(it.id));
+  assert.equal(Math.round((ends - created) / 3600e6), 48);
+
   const page = await open(browser, server.url, "/row?table=stock&key=only");
   await page.evaluate((token) => sessionStorage.setItem("token", token), token);
   await page.reload();

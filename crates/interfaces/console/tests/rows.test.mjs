@@ -67,6 +67,23 @@ test("of two users who edit one row, the second sees both versions and loses nei
   );
 });
 
+test("edits to different fields can be merged, and an earlier error disappears", async () => {
+  await server.put("plums", '{"left":1,"price":1}');
+  const page = await openRow("plums&edit=1");
+  await type(page, "{oops");
+  await page.keyboard.press("Control+Enter");
+  await sees(page, "Invalid JSON");
+  await server.put("plums", '{"left":1,"price":2.50}');
+  await type(page, '{"left":0,"price":1}');
+  await page.keyboard.press("Control+Enter");
+  await press(page, "Merge their changes into mine");
+  await sees(page, "2.50");
+  assert.equal(await page.getByText("Invalid JSON").count(), 0);
+  await press(page, "Save");
+  await sees(page, "Saved plums");
+  assert.equal(await server.get("plums"), '{"left":0,"price":2.50}');
+});
+
 test("50 versions are listed, any two are compared, and one key restores one", async () => {
   const value = (n) => `{ "n": ${n},\n "id": 12345678901234567890 }`;
   for (let n = 1; n <= 50; n++) await server.put("pears", value(n));

@@ -152,6 +152,8 @@ export async function press(page, name) {
   await page.keyboard.press("Enter");
 }
 
+export const click = (scope, name) => scope.getByRole("button", { name, exact: true }).click();
+
 /** Replaces the text in the editor, which must have the focus. */
 export async function type(page, text) {
   await page.locator("skein-editor .cm-focused").waitFor();

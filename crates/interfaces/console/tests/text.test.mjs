@@ -2,8 +2,9 @@
 
 import assert from "node:assert/strict";
 import { test } from "node:test";
+import { compile } from "../page/filter.js";
 import { ids, iso, keyText, quoted } from "../page/format.js";
-import { compact, members, pretty } from "../page/json.js";
+import { compact, members, merge, pretty } from "../page/json.js";
 
 test("laying out JSON changes nothing but whitespace", () => {
   const text = String.raw`{"a":[],"b":{"c":[1.10,12345678901234567890,{}]},"d \" ,:{":"\\","a":-1e+9}`;
@@ -20,4 +21,50 @@ test("times, IDs and keys are shown exactly", () => {
   assert.equal(keyText("a\n\u202e"), "a\\x0a\\u{202e}");
   assert.equal(keyText(Uint8Array.of(255, 65)), "\\xffA");
   assert.equal(quoted("it's $HOME"), "'it'\\''s $HOME'");
+});
+
+test("a filter compares exactly, and rejects what it cannot parse", () => {
+  const row =
+    '{"id":12345678901234567891,"p":1.10,"t":-0.05,"z":-0,"zip":"7","a.b":{"c":"Bed and Board"},"n":null}';
+  const matching = [
+    "id > 12345678901234567890",
+    "p=11e-1 AND p<2 and p>=0.9",
+    "t < -0.049 and t > -1 and z = 0",
+    'zip = "7" and zip != 7',
+    'zip < "70"',
+    '"a.b".c ~ "bed and"',
+    ". ~ board",
+    "n = null",
+  ];
+  const others = [
+    "id = 12345678901234567890",
+    "zip = 7",
+    "zip <= 8",
+    "absent != 1",
+    "p.x = 1",
+    "p > 1 and p > 10",
+  ];
+  assert.deepEqual(
+    [...matching, ...others].filter((it) => compile(it)(row)),
+    matching,
+  );
+  for (const filter of [
+    "p",
+    "p =",
+    "p == 1",
+    "p <> 1",
+    "p = 1 or p = 2",
+    "p = 1 and",
+    "p = 'a'",
+    'p = "\\x"',
+    "p = [1]",
+  ]) {
+    assert.throws(() => compile(filter), /Cannot parse/, filter);
+  }
+});
+
+test("a merge keeps the changes of both sides, unless they are to the same field", () => {
+  assert.equal(merge('{"a":1,"b":1,"c":1}', '{"a":1.10,"b":1}', '{"a":1,"c":1,"d":2}'), '{"a":1.10,"d":2}');
+  for (const mine of ['{"a":3}', "{}", "[]", '{"a":1'])
+    assert.equal(merge('{"a":1}', '{"a":2}', mine), undefined);
 });

@@ -1,9 +1,12 @@
 // The app list, and one app's handlers, dead letters and log.
 
-/** @import { AppInfo, AppLine, AppStatus, DeadEvent, HandlerStatus, Page, Visit } from "../types.js" */
+/** @import { AppInfo, AppLine, AppStatus, DeadEvent, HandlerStatus } from "../types.js" */
+/** @import { Page, Status, Visit } from "../types.js" */
 import * as api from "../api.js";
-import { flow } from "../flow.js";
+import * as sections from "../app-sections.js";
+import { flow, trouble } from "../flow.js";
 import * as format from "../format.js";
+import { section } from "../listing.js";
 import * as ui from "../ui.js";
 import { guard, html, nothing, repeat } from "../vendor/lit.js";
 
@@ -11,27 +14,36 @@ const LINES_MAX = 200;
 const DEAD_SHOWN = 20;
 /** Lines from different peers can arrive out of order, so log requests overlap by this many µs. */
 const OVERLAP = 3e6;
+/** How the server begins the log lines about failures. */
+const FAILURE = /^(failed|an event became a dead letter): /;
 
-/** @param {AppInfo} app */
-const appLine = ({ name, version, versions, builtIn, handlers }) =>
+/** @param {AppInfo} app @param {Status["problems"]} problems */
+const appLine = ({ name, version, versions, builtIn, handlers, paused }, problems) =>
   html`<tr>
-    <td><a href=${ui.link("apps", { app: name })} data-step>${name}</a></td>
+    <td>
+      <a href=${ui.link("apps", { app: name })} data-step>${name}</a>
+      ${paused ? ui.badge("warn", "paused") : problems.some((it) => it.name === "app-stalled" && it.subject.split(/[@,]/)[0] === name) ? ui.badge("bad", "stalled") : nothing}
+    </td>
     <td class="number">${version}</td>
     <td>${ui.when(versions.at(-1)?.time)}</td>
     <td>${builtIn ? "built-in" : "external"}</td>
     <td class="wide wrap">${handlers}</td>
   </tr>`;
 
-/** @returns {Page<AppInfo[]>} */
+/** @returns {Page<[AppInfo[], Status]>} */
 const allApps = () => ({
   every: 2,
-  load: () => api.get("admin/apps"),
-  view: (apps) => [
+  load: () => Promise.all([api.get("admin/apps"), api.status()]),
+  view: ([apps, { problems }]) => [
     ui.heading("Apps", "Server-side code that runs in the cell."),
     html`<div class="card">
       ${
         apps.length
-          ? ui.table("Apps", ["App", ">Version", "Deployed", "Workers", "Handlers"], apps.map(appLine))
+          ? ui.table(
+              "Apps",
+              ["App", ">Version", "Deployed", "Workers", "Handlers"],
+              apps.map((it) => appLine(it, problems)),
+            )
           : ui.empty(
               "No apps yet",
               "An app is a JavaScript or WebAssembly file that exports functions.",
@@ -42,14 +54,19 @@ const allApps = () => ({
   ],
 });
 
-/** @param {[string, HandlerStatus]} entry */
-function handlerLine([name, it]) {
-  const counts = [it.waiting, it.running, it.donePerSecond, it.failedPerSecond, it.dead].map(format.count);
+/** @param {[string, HandlerStatus]} entry @param {string} app */
+function handlerLine([name, it], app) {
+  const state = trouble(it);
+  const events = ui.link("apps", { app, show: "events", handler: name });
+  const counts = [it.running, it.donePerSecond, it.failedPerSecond, it.dead].map(format.count);
   const times = [it.oldestSeconds, it.p50Millis / 1000, it.p99Millis / 1000];
   const emits = Object.entries(it.emitsPerSecond).map(([to, rate]) => `${to} ${format.count(rate)}/s`);
   return html`<tr>
-    <th scope="row" class="mono">${name}</th>
+    <th scope="row"><span class="mono">${name}</span> ${state && ui.badge(...state)}</th>
     <td>${it.on.join(", ") || html`<span class="muted">calls</span>`}</td>
+    <td class="number">
+      ${it.waiting ? html`<a href=${events}>${format.plural(it.waiting, "event")}</a>` : 0}
+    </td>
     ${[...counts, ...times.map((it) => format.duration(it || undefined))].map((text) => html`<td class="number">${text}</td>`)}
     <td class="wrap">${emits.join(", ")}</td>
   </tr>`;
@@ -65,21 +82,13 @@ const logLine = ({ time, host, handler, text }) =>
   html`<li>
     <span class="muted">${ui.when(time, format.moment(time, "ms").slice(5))}</span>
     <span class="datum cut" title="${handler} on ${format.peer(host)}">${handler}</span>
-    <span class="lines">${text}</span>
+    <span class="lines ${FAILURE.test(text) ? "level error" : ""}">${text}</span>
   </li>`;
-
-/** A section that needs more permissions than the metrics do.
- * @template T @param {T[] | Error} list @param {(list: T[]) => unknown} view */
-function part(list, view) {
-  if (!(list instanceof Error)) return view(list);
-  if (api.kindOf(list) === "forbidden") return ui.empty("Not shown", ui.prose(list.message));
-  return html`<div class="padded">${ui.failure(list)}</div>`;
-}
 
 /** @param {Visit} visit @param {string} name
  * @returns {Page<[AppInfo, AppStatus, DeadEvent[] | Error, AppLine[] | Error]>} */
 function oneApp(visit, name) {
-  const path = `admin/apps/${encodeURIComponent(name)}`;
+  const path = sections.pathOf(name);
   /** The newest first. @type {AppLine[]} */
   let lines = [];
   let isPaused = false;
@@ -138,7 +147,11 @@ function oneApp(visit, name) {
       <td>${ui.when(event.time)}</td>
       <td class="mono">${event.handler}</td>
       <td class="mono cut">${event.key === null ? nothing : format.keyText(event.key)}</td>
-      <td class="wide wrap"><pre>${event.error}</pre></td>
+      <td>${sections.runLink(name, event.run)}</td>
+      <td class="wide wrap">
+        ${sections.stepDetails(event.steps)}
+        <pre>${event.error}</pre>
+      </td>
       <td>
         <button class="small" @click=${clear("Retry", event)}>Retry</button>
         <button class="small" @click=${clear("Drop", event)}>Drop</button>
@@ -149,7 +162,7 @@ function oneApp(visit, name) {
   const deadList = (events) => [
     ui.table(
       "Dead letters",
-      ["Failed", "Handler", "Key", "Last error", "Actions"],
+      ["Failed", "Handler", "Key", "Run", "Steps and last error", "Actions"],
       repeat(events.slice(0, DEAD_SHOWN), (it) => it.id, deadLine),
     ),
     DEAD_SHOWN < events.length
@@ -200,10 +213,28 @@ function oneApp(visit, name) {
         ><input type="checkbox" .checked=${isPaused} @change=${() => (isPaused = !isPaused)} />Pause</label
       >`;
       return [
-        ui.heading(
-          html`<a href="#/apps">Apps</a> <span class="muted">/</span> ${name}`,
+        sections.header(
+          name,
+          "",
           html`Version ${app.version}, deployed ${ui.when(app.versions.at(-1)?.time)}. ${workers}`,
         ),
+        app.paused
+          ? ui.notice(
+              "warn",
+              "This app is paused",
+              ui.prose(`Calls are rejected, and events wait until you run \`skein app resume ${name}\`.`),
+            )
+          : nothing,
+        handlers
+          .filter(([, it]) => !app.paused && trouble(it)?.[1] === "stalled")
+          .map(([handler, it]) =>
+            ui.notice(
+              "warn",
+              `${handler} is stalled`,
+              `Its oldest event is ${format.duration(it.oldestSeconds)} overdue.`,
+              html`<a href=${ui.link("apps", { app: name, show: "events", handler })}>See its events</a>`,
+            ),
+          ),
         ui.missing(status.missing),
         app.builtIn || status.workers
           ? nothing
@@ -214,17 +245,24 @@ function oneApp(visit, name) {
             ),
         ui.card(
           "Handlers",
-          [flow(status), ui.table("Handlers", HANDLER_COLUMNS.split(","), handlers.map(handlerLine))],
+          [
+            flow(status),
+            ui.table(
+              "Handlers",
+              HANDLER_COLUMNS.split(","),
+              handlers.map((it) => handlerLine(it, name)),
+            ),
+          ],
           html`<span class="muted">Rates and latencies over the last 5 to 10 seconds</span>`,
         ),
         deadCount
           ? ui.card(
               format.plural(deadCount, "dead letter"),
-              part(events, deadList),
+              section(events, deadList),
               refusal ? nothing : clearAll,
             )
           : nothing,
-        ui.card("Log, newest first", part(lines, lineList), refusal ? nothing : pause),
+        ui.card("Log, newest first", section(lines, lineList), refusal ? nothing : pause),
       ];
     },
   };
@@ -233,5 +271,10 @@ function oneApp(visit, name) {
 /** @param {Visit} visit */
 export function open(visit) {
   const name = visit.params.get("app");
-  return name ? oneApp(visit, name) : allApps();
+  const [run, show] = [visit.params.get("run"), visit.params.get("show")];
+  if (!name) return allApps();
+  if (run) return sections.run(visit, name, run);
+  return show === "runs" || show === "events" || show === "code"
+    ? sections[show](visit, name)
+    : oneApp(visit, name);
 }

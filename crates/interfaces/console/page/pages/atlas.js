@@ -62,7 +62,7 @@ function matrix(status) {
         ${hosts.map((host) => html`<td class="placed">${place(cohort, host, isDown(status, host))}</td>`)}
         <td class="number">${format.count(cohort.rows)}</td>
         <td class="number">${format.bytes(cohort.bytes)}</td>
-        <td class="wide">${state(cohort)}</td>
+        <td class="wide wrap">${state(cohort)}</td>
       </tr>`,
   );
   return ui.table(
@@ -174,7 +174,7 @@ export function open(visit) {
             @change=${() => wanted.peers.set(peer.host, !isChosen)}
           />
           <span class="mono">${name}</span
-          >${peer.health === "healthy" && !peer.draining ? nothing : ui.health(peer)}
+          >${peer.health === "healthy" && !peer.draining && !peer.unresponsive ? nothing : ui.health(peer)}
         </label>
         ${hasDetails ? details : nothing}
       </div>`;

@@ -50,7 +50,8 @@ export function open(visit) {
   /** @type {TableInfo[] | undefined} */
   let tables;
   let table = visit.params.get("table") ?? "";
-  let time = Number(visit.params.get("at")) || Math.floor(Date.now() / 1000 - 300) * 1e6;
+  // Any earlier default could precede the table, and a rewind to that time would empty it.
+  let time = Number(visit.params.get("at")) || Math.floor(Date.now() / 1000) * 1e6;
   /** The last rewind, kept for undo.
    * @type {{table: string, rows: number, before: number, error?: Error} | undefined} */
   let last;

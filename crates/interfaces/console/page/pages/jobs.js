@@ -48,7 +48,9 @@ export function open(visit) {
         ui.select("Peer", [["all", "Whole cell"], ...ui.peerOptions(status)], host(), choose),
       ]),
       ui.missing(missing),
-      ui.table("Jobs", ["Job", "Peer", "State", ">Steps", "Progress", "Last error"], jobs.map(line)),
+      html`<div class="card">
+        ${ui.table("Jobs", ["Job", "Peer", "State", ">Steps", "Progress", "Last error"], jobs.map(line))}
+      </div>`,
     ],
   };
 }

@@ -9,6 +9,17 @@ import { html, nothing } from "../vendor/lit.js";
 
 const SERIES = "admin/series?host=all&of=reads,writes,latency.p50,latency.p99,errors,sync.p99";
 const SERIES_EVERY_MS = 5000;
+const GROUP_ALERT =
+  /^(link-stalled|group-stuck|divergent-writes|cells-differ|cell-(rolled-back|clock-ahead|lapsed))$/;
+
+/** A link to the page on which a problem can be investigated.
+ * @param {string} name @param {string} subject */
+function pageFor(name, subject) {
+  const [app] = subject.split(/[@,]/);
+  if (name === "app-stalled") return html`<a href=${ui.link("apps", { app })}>Open the app ${app}</a>`;
+  if (name.startsWith("backup-")) return html`<a href="#/backups">Open Backups</a>`;
+  return GROUP_ALERT.test(name) ? html`<a href="#/groups">Open Replication</a>` : nothing;
+}
 
 /** @param {Status["problems"][number]} problem */
 const problem = ({ name, subject, detail, meaning, action }) =>
@@ -16,7 +27,7 @@ const problem = ({ name, subject, detail, meaning, action }) =>
     <h3>${ui.badge("warn", name)} <span class="mono">${format.named(subject)}</span></h3>
     <div>
       <p>${ui.prose(format.sentence(meaning))}</p>
-      <p><b>What to do:</b> ${ui.prose(action)}.</p>
+      <p><b>What to do:</b> ${ui.prose(action)}. ${pageFor(name, subject)}</p>
       <p class="muted detail">${ui.prose(format.sentence(format.named(detail)))}</p>
     </div>
   </li>`;
@@ -45,7 +56,7 @@ function figures({ peers, cohorts }) {
       <dd>${value}</dd>
     </div>`;
   return html`<dl class="figures">
-    ${figure("Healthy peers", `${peers.filter((peer) => peer.health === "healthy").length} of ${peers.length}`)}
+    ${figure("Healthy peers", `${peers.filter((peer) => peer.health === "healthy" && !peer.unresponsive).length} of ${peers.length}`)}
     ${figure("Cohorts with a leader", `${led.length} of ${cohorts.length}`)}
     ${figure("Rows, estimated", format.count(sum("rows")))}
     ${figure("Size before replication", format.bytes(sum("bytes")))}

@@ -5,13 +5,15 @@ import * as api from "../api.js";
 import { difference } from "../diff.js";
 import * as format from "../format.js";
 import * as large from "../large.js";
+import { mediaViewer, previewType } from "../media.js";
 import { rowEditor } from "../row-editor.js";
 import { stage } from "../staged.js";
 import * as store from "../store.js";
 import { timeline, versionName } from "../timeline.js";
 import * as ui from "../ui.js";
-import { coloured, download, isLarge, readable, sizeOf, textOf, typeOf } from "../values.js";
+import { bytesOf, coloured, download, isLarge, readable, sizeOf, textOf, typeOf } from "../values.js";
 import { guard, html, nothing } from "../vendor/lit.js";
+import { otherWriters } from "../writers.js";
 
 /** `time` is the read timestamp. `noHistory` is the error from reading the history.
  * @typedef {{versions: Version[], time: number, hasMore?: boolean, expiresIn?: number, noHistory?: Error}} Row */
@@ -63,6 +65,8 @@ export function open(visit) {
 /** @param {Visit} visit @param {string} table @param {Key} key @returns {Page<Row>} */
 function showRow(visit, table, key) {
   const editor = rowEditor(visit, table, key);
+  const media = mediaViewer(visit);
+  const writers = otherWriters(visit);
   let limit = VERSIONS_AT_ONCE;
   /** Longer copies of the truncated versions in the list, by timestamp.
    * @type {Map<number, Version | Error | undefined>} */
@@ -214,10 +218,14 @@ function showRow(visit, table, key) {
   function viewer(row, chosen) {
     const isDiff = visit.params.has("diff");
     const { content } = chosen;
+    const bytes = async () =>
+      isLarge(content)
+        ? large.read(table, key, spanOf(row, chosen), visit.signal)
+        : /** @type {BlobPart} */ (bytesOf(/** @type {Content} */ (await whole(row, chosen))));
     const save = visit.act(async () =>
       isLarge(content)
         ? large.download(table, key, spanOf(row, chosen))
-        : download(key, /** @type {Content} */ (await whole(row, chosen))),
+        : download(format.keyText(key) + (content && "json" in content ? ".json" : ""), await bytes()),
     );
     const restore = visit.act(async () =>
       write(
@@ -227,7 +235,7 @@ function showRow(visit, table, key) {
       ),
     );
     const isPast = chosen !== row.versions[0];
-    const isPart = WHOLE_MAX < (chosen.clipped ?? 0);
+    const isPart = !previewType(chosen) && WHOLE_MAX < (chosen.clipped ?? 0);
     return html`<section class="card" aria-label="Selected version">
       <header>
         <div class="tabs" role="group" aria-label="View">
@@ -243,7 +251,7 @@ function showRow(visit, table, key) {
           ${isPast && content ? html`<button class="primary" aria-keyshortcuts="r" @click=${restore}>Restore this version</button>` : nothing}
         </div>
       </header>
-      ${isDiff ? comparison(row.versions, chosen) : value(chosen)}
+      ${isDiff ? comparison(row.versions, chosen) : previewType(chosen) ? media(chosen, bytes, () => value(chosen)) : value(chosen)}
       ${
         content &&
         html`<footer>
@@ -297,6 +305,7 @@ function showRow(visit, table, key) {
     view(row) {
       const [newest] = row.versions;
       const chosen = find(row.versions, "at") ?? newest;
+      const isAbsent = newest && visit.params.has("at") && !find(row.versions, "at");
       const expiry = row.expiresIn ? `, expires in ${format.duration(row.expiresIn)}` : "";
       const about = newest
         ? html`${newest.content ? "Written" : "Deleted"}
@@ -326,7 +335,8 @@ function showRow(visit, table, key) {
           ? viewer(row, chosen)
           : none;
       return html`${ui.heading(title(table, html`<span class="mono">${format.keyText(key)}</span>`), about, editor.isOpen() ? nothing : actions)}
-        ${waits || nothing}
+        ${writers.notices(table, key)} ${waits || nothing}
+        ${isAbsent ? ui.notice("warn", "The requested version is not in the list, so the newest version is shown") : nothing}
         <div class="split">
           <div class="stack">${main}</div>
           <div ?inert=${editor.isOpen()}>${versionList(row, chosen)}</div>

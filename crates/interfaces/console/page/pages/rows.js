@@ -3,13 +3,15 @@
 /** @import { Page, TableInfo, Version, Visit } from "../types.js" */
 import * as api from "../api.js";
 import * as format from "../format.js";
+import { exportRows, FILTERED_BYTES_MAX, search } from "../search.js";
 import { rowId, staged } from "../staged.js";
 import * as store from "../store.js";
 import * as ui from "../ui.js";
-import { membersOf, preview } from "../values.js";
+import { download, membersOf, preview } from "../values.js";
 import { guard, html, keyed, nothing, repeat } from "../vendor/lit.js";
+import { otherWriters } from "../writers.js";
 
-/** @typedef {Awaited<ReturnType<typeof store.scan>>} Scanned */
+/** @typedef {store.Scanned & {searched?: number, skipped?: number}} Scanned */
 
 const PAGE_ROWS = 100;
 const CLIP_BYTES = 2048;
@@ -40,7 +42,9 @@ function grid(table, rows, at, newAfter) {
     const members = columns.length ? objects[index] : undefined;
     return html`<tr>
       <th scope="row" class="cut">
-        <a class="mono" data-step href=${ui.rowLink(table, row.key, at)}>${format.keyText(row.key)}</a>
+        <a class="mono" data-step title=${format.keyText(row.key)} href=${ui.rowLink(table, row.key, at)}
+          >${format.keyText(row.key)}</a
+        >
         ${edited.has(rowId({ table, key: row.key })) ? html`<span class="chip">edited</span>` : nothing}
       </th>
       ${members ? columns.map((name) => cell(members.get(name))) : html`<td class="cut wide" colspan=${columns.length || 1}>${preview(row)}</td>`}
@@ -73,6 +77,14 @@ export function open(visit) {
   /** The open stream, and what it watches. @type {{range: string, abort: AbortController} | undefined} */
   let stream;
   let isReloadDue = false;
+  /** Whether the query fields are expanded on a narrow screen. */
+  let isExpanded = false;
+  /** Stops a search that a newer load has superseded. */
+  let searching = new AbortController();
+  let isSearching = false;
+  const writers = otherWriters(visit);
+  // Each write would repeat the whole search.
+  if (param("where")) visit.set({ live: "" });
 
   api.tables().then(
     (all) => {
@@ -83,14 +95,39 @@ export function open(visit) {
     () => {}, // The scan fails too, and reports the error.
   );
 
-  /** @returns {Record<string, string | undefined>} */
-  function range() {
+  /** The whole range, regardless of the current page.
+   * @returns {Record<string, string | undefined>} */
+  function wholeRange() {
     /** @param {string} name */
     const encoded = (name) => store.encode(param(name)) || undefined;
-    const page = param("page").replace(/[^\w%.~-]/g, "") || undefined;
-    if (param("by")) return { by: encoded("by"), is: encoded("is"), next: page };
-    return { prefix: encoded("prefix"), key: page ?? encoded("from"), end: encoded("end") };
+    const reverse = param("reverse") ? "" : undefined;
+    if (!param("by"))
+      return { prefix: encoded("prefix"), key: encoded("from"), end: encoded("end"), reverse };
+    const values = param("is") ? { is: encoded("is") } : { from: encoded("from"), to: encoded("end") };
+    return { by: encoded("by"), ...values, reverse };
   }
+
+  /** The range from the current page onwards. */
+  function range() {
+    const [whole, page] = [wholeRange(), param("page").replace(/[&#]/g, "")];
+    return page ? { ...whole, [store.cursorName(whole)]: page } : whole;
+  }
+
+  /** @param {store.Params} range @param {AbortSignal} signal */
+  const query = (range, signal) => ({
+    table: param("table"),
+    params: { ...range, until: Number(param("at")) || undefined },
+    filter: param("where"),
+    signal,
+  });
+
+  const exportAll = visit.act(async () => {
+    const { file, rows } = await exportRows(query(wholeRange(), visit.signal), (read) =>
+      ui.toast(`Exporting: ${format.plural(read, "row")} read. Stay on this page.`, 60),
+    );
+    download(`${param("table")}.jsonl`, file);
+    ui.toast(`Exported ${format.plural(rows, "row")}`);
+  });
 
   function reloadSoon() {
     if (isReloadDue) return;
@@ -111,7 +148,11 @@ export function open(visit) {
       isLive && page && !(page instanceof Error)
         ? param("by")
           ? {}
-          : { ...range(), end: page.next ?? range().end }
+          : {
+              ...range(),
+              reverse: undefined,
+              ...(page.next && { [param("reverse") ? "key" : "end"]: page.next }),
+            }
         : undefined;
     if (stream?.range === JSON.stringify(watched)) return;
     stream?.abort.abort();
@@ -146,6 +187,13 @@ export function open(visit) {
     visit.refresh();
   }
 
+  /** Changes the query, and returns to its first page.
+   * @param {Record<string, string | number>} params */
+  function restart(params) {
+    earlier = [];
+    show({ ...params, page: "" });
+  }
+
   /** @param {string} label @param {string} name @param {string} [key] */
   const bound = (label, name, key) =>
     html`<label class="field grow">
@@ -158,10 +206,8 @@ export function open(visit) {
         aria-label=${label}
         aria-keyshortcuts=${key ?? nothing}
         value=${param(name)}
-        @input=${ui.typed((text) => {
-          earlier = [];
-          show({ [name]: text, page: "" });
-        })}
+        ?disabled=${Boolean(param("by") && param("is")) && name !== "is"}
+        @input=${ui.typed((text) => restart({ [name]: text }))}
       />
     </label>`;
 
@@ -171,16 +217,62 @@ export function open(visit) {
     /** @type {[string, string][]} */
     const options = names.map((name) => [name, `Index ${name}`]);
     /** @param {string} by */
-    function choose(by) {
-      earlier = [];
-      show({ by, is: "", page: "" });
-    }
+    const choose = (by) => restart({ by, is: "", prefix: "", from: "", end: "" });
     const fields = param("by")
-      ? bound("Value is", "is", "/")
+      ? [bound("Value is", "is", "/"), bound("From value", "from"), bound("Below value", "end")]
       : [bound("Key prefix", "prefix", "/"), bound("From key", "from"), bound("Before key", "end")];
     return [
       names.length ? ui.select("Find by", [["", "Key"], ...options], param("by"), choose) : nothing,
       keyed(param("by"), fields),
+      ui.select(
+        "Order",
+        [
+          ["", "Ascending"],
+          ["1", "Descending"],
+        ],
+        param("reverse"),
+        (reverse) => restart({ reverse }),
+      ),
+    ];
+  }
+
+  const filterField = () =>
+    html`<label class="field grow filter">
+      <span>Filter (press Enter)</span>
+      <input
+        type="search"
+        class="mono"
+        autocomplete="off"
+        spellcheck="false"
+        aria-label="Filter"
+        aria-keyshortcuts="f"
+        placeholder="size >= 7 and name ~ oslo"
+        value=${param("where")}
+        @input=${ui.typed((text) => text || restart({ where: "" }))}
+        @change=${ui.typed((text) => text.trim() === param("where") || restart({ where: text.trim(), live: "" }))}
+      />
+    </label>`;
+
+  /** States which rows a filter has not examined.
+   * @param {Scanned} page */
+  function coverage({ searched, skipped, next, rows }) {
+    if (searched === undefined) return nothing;
+    const limit = format.bytes(FILTERED_BYTES_MAX);
+    return [
+      next !== undefined && rows.length < PAGE_ROWS
+        ? ui.notice(
+            "warn",
+            `The search paused after ${format.plural(searched, "row")}`,
+            "More rows may match. Continue on the next page, or narrow the range.",
+          )
+        : nothing,
+      skipped
+        ? ui.notice(
+            "warn",
+            `The filter skipped ${format.plural(skipped, "value")} over ${limit}`,
+            "These values may match. An export applies the filter to them too.",
+          )
+        : nothing,
     ];
   }
 
@@ -214,26 +306,31 @@ export function open(visit) {
   /** @param {string} table @param {Scanned} page */
   function rows(table, page) {
     const isFiltered = ["prefix", "from", "end", "page"].some(param);
-    const why = param("by")
-      ? 'The index has no such value. 7 is a number, and "7" a string.'
-      : isFiltered
-        ? "No keys are in this range. Keys are case-sensitive."
-        : param("at")
-          ? "The table was empty at that time."
-          : html`Add one here, or load a file with <code>skein import</code>.`;
+    const why = page.searched
+      ? `No match among the ${format.plural(page.searched, "row")} searched. 7 is a number, and "7" a string.`
+      : param("by")
+        ? 'The index has no such value. 7 is a number, and "7" a string.'
+        : isFiltered
+          ? "No keys are in this range. Keys are case-sensitive."
+          : param("at")
+            ? "The table was empty at that time."
+            : html`Add one here, or load a file with <code>skein import</code>.`;
     const at = param("at") ? { at: param("at") } : /** @type {Record<string, string>} */ ({});
     const next = () => {
       earlier.push(param("page"));
       show({ page: page.next });
     };
+    const isWhole = page.next === undefined && !param("page") && !page.skipped;
+    const rest = isWhole ? ", the whole range" : page.next === undefined ? "" : "; more rows follow";
+    const extent = page.searched ? `. Searched ${format.plural(page.searched, "row")}${rest}.` : "";
     const newAfter = Math.max(liveSince, page.time - FRESH_MICROS);
     // Redraw the row ages every ten seconds.
     const list = guard([page, Math.floor(Date.now() / 10_000)], () => grid(table, page.rows, at, newAfter));
-    return html`${page.rows.length ? list : ui.empty("No rows", why)}
+    return html`${page.rows.length ? list : ui.empty(page.next === undefined && !param("page") ? "No rows" : "No rows on this page", why)}
       <footer>
         <span class="muted"
           >${format.plural(page.rows.length, "row")} as of
-          ${ui.when(page.time, format.moment(page.time))}</span
+          ${ui.when(page.time, format.moment(page.time))}${extent}</span
         >
         <div class="actions push">
           <button
@@ -258,11 +355,20 @@ export function open(visit) {
         if (!known.length) return { table: "", page: undefined };
         visit.set({ table: known[0].name ?? known[0].id });
       }
-      const [table, until] = [param("table"), Number(param("at")) || undefined];
+      searching.abort();
+      searching = new AbortController();
+      const wanted = query(range(), AbortSignal.any([searching.signal, visit.signal]));
+      const { table, params, filter } = wanted;
+      isSearching = Boolean(filter);
+      if (filter) visit.draw();
       const page = await api.attempt(
-        store.scan(table, { ...range(), until, limit: PAGE_ROWS, clip: CLIP_BYTES }),
+        filter
+          ? search(wanted, PAGE_ROWS)
+          : store.scan(table, { ...params, limit: PAGE_ROWS, clip: CLIP_BYTES }),
       );
-      if (!(page instanceof Error) && (!until || !now)) now = page.now;
+      if (wanted.signal.aborted) return { table, page };
+      isSearching = false;
+      if (!(page instanceof Error) && (!params.until || !now)) now = page.now;
       liveSince = param("live") ? Math.min(liveSince, now) : Infinity;
       follow(page);
       return { table, page };
@@ -285,6 +391,11 @@ export function open(visit) {
           ? `About ${format.count(info.rows)} rows`
           : "Rows";
       const about = `${size}, ordered by ${param("by") ? `the index ${param("by")}` : "key"}.`;
+      const active = ["by", "is", "prefix", "from", "end", "reverse", "where"].filter(param).length;
+      const expand = () => {
+        isExpanded = !isExpanded;
+        visit.draw();
+      };
       const past = html`<a href=${ui.link("backups", { table, at: param("at") })}
           >Rewind the table to this time…</a
         >
@@ -295,19 +406,40 @@ export function open(visit) {
           html`<button
               aria-pressed=${Boolean(param("live"))}
               aria-keyshortcuts="l"
+              ?disabled=${Boolean(param("where"))}
               @click=${() => show({ live: param("live") ? "" : 1, at: "" })}
             >
               ${ui.icon("load")}Live
             </button>
             ${ui.refreshButton(visit.refresh)}
+            <button title="Download all matching rows as JSON Lines" @click=${exportAll}>Export</button>
             <a class="button primary" aria-keyshortcuts="n" href=${ui.link("row", { table })}>New row</a>`,
         )}
-        <nav class="tables" aria-label="Tables">
-          ${names.map((name) => html`<a href=${ui.link("rows", { table: name })} aria-current=${name === table ? "true" : nothing}>${name}</a>`)}
-        </nav>
-        <div class="toolbar">${filters(info)}${timeControls(info)}</div>
+        ${ui.sections(
+          "Tables",
+          names.map((name) => [
+            [name, writers.chips(name)],
+            ui.link("rows", { table: name }),
+            name === table,
+          ]),
+        )}
+        <button class="expand" aria-expanded=${isExpanded} @click=${expand}>
+          Find and filter${active ? ` (${active} set)` : ""}
+        </button>
+        <div class="stack query">
+          <div class="toolbar">${filters(info)}</div>
+          <div class="toolbar">${filterField()}${timeControls(info)}</div>
+        </div>
+        ${writers.notices(info?.name ?? table)}
         ${param("at") ? ui.notice("info", `Showing rows as of ${format.moment(Number(param("at")))}`, undefined, past) : nothing}
-        ${page instanceof Error ? ui.failure(page) : html`<div class="card rows">${rows(table, page)}</div>`}`;
+        ${
+          isSearching
+            ? html`<p class="card padded muted" role="status">Searching…</p>`
+            : page instanceof Error
+              ? ui.failure(page)
+              : html`${coverage(page)}
+                  <div class="card rows">${rows(table, page)}</div>`
+        }`;
     },
   };
 }

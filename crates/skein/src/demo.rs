@@ -4,11 +4,13 @@
 //! [`processes`] runs the peers, [`directory`] removes their files, and [`load`] populates the cell
 //! and generates traffic. [`terminal`] and [`site`] accept commands from the keyboard and the web
 //! page, and [`actions`] executes them. [`site`] also forwards the page's requests to a live peer.
+//! [`samples`] adds content for the rest of the console.
 
 mod actions;
 pub mod directory;
 mod load;
 mod processes;
+mod samples;
 mod site;
 mod terminal;
 
@@ -77,9 +79,19 @@ async fn show(args: &DemoArgs, listener: TcpListener, processes: Arc<Processes>)
     processes.start_all().await.map_err(cannot_start)?;
     actions::first_atlas(&processes).await.map_err(cannot_start)?;
     let visitors = Visitors::start(&processes, args.rate).await.map_err(cannot_start)?;
+    let peer = processes.serving().ok_or_else(|| cannot_start(actions::NONE_RUNS))?.addrs;
+    let (app, group) = tokio::join!(samples::add_index_and_app(peer), samples::add_group(&processes, peer));
     let demo = Arc::new(Demo { addr, processes, visitors, turn: Default::default(), is_json: args.json });
     tokio::spawn(site::serve(listener, demo.clone()));
     let mut keys = terminal::Keys::listen();
+    // The demo is useful without its samples, for example on a system that cannot run apps.
+    if let Err(why) = app {
+        demo.say(&format!("cannot set up the sample index and app: {why}"));
+    }
+    demo.say(&match group {
+        Ok(admin) => format!("a second cell replicates two tables; its console is at http://{admin}/"),
+        Err(why) => format!("cannot set up the sample replication group: {why}"),
+    });
     demo.say(&demo.welcome(args));
     if args.json {
         output::out(demo.describe());
@@ -98,7 +110,7 @@ async fn show(args: &DemoArgs, listener: TcpListener, processes: Arc<Processes>)
     }
 }
 
-const KEYS: &str = "keys: k kill  f freeze  r restart  a add a peer  s spread  z rewind  Ctrl-C quit";
+const KEYS: &str = "keys: k kill  f freeze  r restart  a add a peer  s spread  z look back  Ctrl-C quit";
 
 impl Demo {
     fn say(&self, text: &str) {

@@ -6,6 +6,7 @@ use http::Method;
 use rustix::process::Signal;
 use skein_cli::client::{Call, Connection, Target};
 use skein_model::HostId;
+use std::net::SocketAddr;
 use std::process::Stdio;
 use std::sync::Arc;
 
@@ -21,12 +22,12 @@ pub(super) enum Action {
     Restart,
     Add,
     Spread,
-    Rewind,
+    LookBack,
 }
 
 impl Action {
     pub(super) const ALL: [Action; 6] =
-        [Action::Kill, Action::Freeze, Action::Restart, Action::Add, Action::Spread, Action::Rewind];
+        [Action::Kill, Action::Freeze, Action::Restart, Action::Add, Action::Spread, Action::LookBack];
 
     fn words(self) -> (char, &'static str, &'static str) {
         match self {
@@ -35,7 +36,7 @@ impl Action {
             Action::Restart => ('r', "restart", "Restart"),
             Action::Add => ('a', "add", "Add a peer"),
             Action::Spread => ('s', "spread", "Spread the rows"),
-            Action::Rewind => ('z', "rewind", "Look back"),
+            Action::LookBack => ('z', "look-back", "Look back"),
         }
     }
 
@@ -64,7 +65,7 @@ impl Demo {
             Action::Restart => self.restart(host).await,
             Action::Add => self.add().await,
             Action::Spread => self.spread().await,
-            Action::Rewind => self.visitors.look_back().await,
+            Action::LookBack => self.visitors.look_back().await,
         };
         let (Ok(text) | Err(text)) = &outcome;
         self.say(text);
@@ -161,7 +162,11 @@ fn numbers(hosts: &[HostId], between: &str) -> String {
 
 /// A connection to the admin port of a running peer.
 pub(super) fn admin(processes: &Processes) -> Result<Connection, String> {
-    let addr = processes.serving().ok_or(NONE_RUNS)?.addrs.admin;
+    connection(processes.serving().ok_or(NONE_RUNS)?.addrs.admin)
+}
+
+/// A connection to a port of one of the demo's servers.
+pub(super) fn connection(addr: SocketAddr) -> Result<Connection, String> {
     let mut target: Target = addr.to_string().parse().map_err(|e| format!("{e}"))?;
     // Do not send the user's configured token, which belongs to a different cell.
     target.token = None;

@@ -4,7 +4,7 @@
 //! therefore started only on the main thread, where the demo's runtime runs all tasks.
 
 use super::directory::DemoDir;
-use super::{POLL, START_WITHIN, this_binary};
+use super::{POLL, START_WITHIN, patiently, this_binary};
 use crate::memory::BUDGET_BYTES_MIN;
 use rustix::process::{Pid, Signal, WaitOptions, kill_process, waitpid};
 use skein_model::{HostId, locked};
@@ -12,6 +12,7 @@ use std::fs::{self, File};
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
+use std::process::Child;
 use std::sync::Mutex;
 use tokio::net::TcpSocket;
 use tokio::sync::watch;
@@ -22,8 +23,11 @@ const PEERS_MAX: u8 = 9;
 const MEMORY_BYTES: u64 = 768 << 20;
 /// The configuration for each peer. Log segments are small, because the temporary directory may be
 /// in memory, but they can still hold the largest value.
-const SETTINGS: &str =
-    "--init --cell 0xDE30 --log-segment 24MiB --checkpoint-every 48MiB --disk-reserve 32MiB";
+const SETTINGS: &str = "--init --log-segment 24MiB --checkpoint-every 48MiB --disk-reserve 32MiB";
+/// The ID of the demo's cell.
+pub(super) const CELL: &str = "0xDE30";
+/// The ID of the one-peer cell with which it forms a replication group.
+pub(super) const SECOND_CELL: &str = "0xDE31";
 
 /// The state of a peer process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -97,6 +101,7 @@ pub(super) struct Processes {
     /// The sockets from [`reserve`] that hold every peer's ports.
     reserved: Mutex<Vec<TcpSocket>>,
     serving: Mutex<Option<HostId>>,
+    second_cell: Mutex<Option<Child>>,
 }
 
 /// Binds a port on loopback without listening. A peer can still listen on it, but the system does
@@ -113,8 +118,8 @@ impl Processes {
     pub(super) fn new(dir: DemoDir, peers: u8, usual_ports: bool) -> Processes {
         let kept = (1..=PEERS_MAX).rfind(|number| dir.path.join(format!("peer{number}")).exists());
         let first = peers.max(kept.unwrap_or_default());
-        let (peers, reserved, serving) = Default::default();
-        Processes { dir, first, usual_ports, peers, reserved, serving }
+        let (peers, reserved, serving, second_cell) = Default::default();
+        Processes { dir, first, usual_ports, peers, reserved, serving, second_cell }
     }
 
     pub(super) fn path(&self) -> &Path {
@@ -209,18 +214,47 @@ impl Processes {
         let PeerAddrs { rows, admin, peers } = peer.addrs;
         let flags = format!(
             "serve {SETTINGS} --host {} --memory {memory}MiB --http-addr {rows} --admin-addr {admin} \
-             --peer-addr {peers} --child-of {}",
+             --peer-addr {peers} --cell {CELL} --child-of {}",
             peer.host,
             std::process::id()
         );
         let mut command = this_binary()?;
         command.args(flags.split(' ')).arg("--ready-file").arg(ready);
+        // Only one peer may back up to a directory.
+        if peer.host == HostId(1) {
+            command.arg("--backup-to").arg(std::path::absolute(self.path().join("backups"))?);
+        }
         for other in all.iter().filter(|other| other.host != peer.host) {
             command.arg(format!("--hail={}={}", other.host, other.addrs.peers));
         }
         command.arg("--").arg(self.file(peer.host, ""));
         let child = command.stdin(self.dir.hold()?).stdout(log.try_clone()?).stderr(log).spawn()?;
         Ok(Pid::from_child(&child))
+    }
+
+    /// Starts the second cell, and returns the addresses of its data port and its admin port.
+    pub(super) async fn start_second_cell(&self) -> Result<(SocketAddr, SocketAddr), String> {
+        let [dir, ready, log] = ["osl", "osl.ready", "osl.log"].map(|name| self.path().join(name));
+        // Remove any stale ready file that an earlier demo has left behind.
+        let _ = fs::remove_file(&ready);
+        let flags = format!(
+            "serve {SETTINGS} --solo --cell {SECOND_CELL} --memory {}MiB --http-addr 127.0.0.1:0 \
+             --admin-addr 127.0.0.1:0 --child-of {}",
+            BUDGET_BYTES_MIN >> 20,
+            std::process::id()
+        );
+        let spawn = || -> io::Result<Child> {
+            let (mut command, log) = (this_binary()?, File::create(&log)?);
+            command.args(flags.split(' ')).arg("--ready-file").arg(&ready).arg("--").arg(&dir);
+            command.stdin(self.dir.hold()?).stdout(log.try_clone()?).stderr(log).spawn()
+        };
+        *locked(&self.second_cell) = Some(spawn().map_err(|e| e.to_string())?);
+        let addrs = || -> Option<(SocketAddr, SocketAddr)> {
+            let ports: serde_json::Value = serde_json::from_slice(&fs::read(&ready).ok()?).ok()?;
+            Some((ports["http"].as_str()?.parse().ok()?, ports["admin"].as_str()?.parse().ok()?))
+        };
+        let failure = format!("the second cell did not start; see {}", log.display());
+        patiently(|| std::future::ready(addrs().ok_or_else(|| failure.clone()))).await
     }
 
     /// The tail of a peer's log.
@@ -268,6 +302,10 @@ impl Processes {
     /// lose any acknowledged writes.
     pub(super) fn end(&self) {
         locked(&self.peers).iter_mut().for_each(|peer| peer.signal(Signal::KILL, ProcessState::Killed));
+        if let Some(mut child) = locked(&self.second_cell).take() {
+            // Neither call can fail until the child has been reaped.
+            let _ = child.kill().and_then(|()| child.wait());
+        }
         self.dir.release();
     }
 }

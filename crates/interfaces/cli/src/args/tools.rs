@@ -17,8 +17,10 @@ Keyboard shortcuts (also available as buttons on the web page):
   r  restart or resume all peers that are down
   a  add a peer
   s  spread the rows over all running peers
-  z  rewind: show earlier values of some rows, without changing them
+  z  look back: show earlier values of some rows, without changing them
   q  quit (same as Ctrl-C)
+
+The cell has an index, an app, backups, and a replication group with a second, one-peer cell.
 
 The peers are real servers that accept only local connections. They use ports starting at 7070 and
 9990 if those are free, so other commands work without --url. The demo removes its processes and

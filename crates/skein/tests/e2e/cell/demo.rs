@@ -52,6 +52,21 @@ impl Demo {
         self.process.0.stdin.as_mut().unwrap().write_all(key.as_bytes()).unwrap();
     }
 
+    /// Waits until each of the samples works.
+    fn await_samples(&self) {
+        for (path, expected) in [
+            ("/table/airports?by=country&is=IS", "KEF"),
+            ("/table/weather?key=OSL", "snow"),
+            ("/admin/groups/flights/status", r#""waits":null"#),
+            ("/admin/apps/travel/runs?since=0", "succeeded"),
+            ("/admin/apps/travel/runs?since=0", "rejected"),
+            ("/admin/apps/travel/events", "reserve a seat"),
+        ] {
+            within(|| self.ask("GET", path).text().contains(expected).then_some(()));
+        }
+        within(|| self.ask("GET", "/admin/backups").json()[0]["backedUp"].as_u64());
+    }
+
     /// Stops the demo and checks that it leaves no processes or files behind.
     fn end(mut self, signal: Signal) {
         let pids = self.peers("pid");
@@ -83,7 +98,7 @@ fn the_page_outlives_any_peer_and_a_killed_demo_leaves_nothing_behind() {
         ask(&bare(&demo.peers("url")[0]), "GET", "/airports", &[("accept", "application/x-ndjson")], b"");
     assert_eq!(airports.text().lines().count(), 7884);
     within(|| (0 < demo.state()["load"]["done"].as_u64().unwrap()).then_some(()));
-    assert!(demo.act("rewind").contains("s ago"));
+    assert!(demo.act("look-back").contains("s ago"));
 
     for path in ["/demo/kill", "/admin/drain"] {
         assert_eq!(ask(&demo.addr, "POST", path, &[("Host", "evil.example")], b"").status, 421, "{path}");
@@ -148,10 +163,16 @@ fn a_demo_continues_in_a_kept_directory_and_leaves_other_directories_alone() {
         within(|| Some(ask(&addr, method, "/airports/OSL", &[], body)).filter(|reply| reply.status == 200))
     };
     let demo = Demo::start(&flags);
+    demo.await_samples();
     row(&demo, "PUT", b"1");
     demo.end(Signal::TERM);
     let demo = Demo::start(&flags);
     assert_eq!(row(&demo, "GET", b"").text(), "1");
+    // The group uses the new ports, and the app has started new runs.
+    within(|| demo.ask("POST", "/admin/groups/flights/hand-over?to=osl").json()[0].get("writer").cloned());
+    within(|| {
+        (2 <= demo.ask("GET", "/admin/apps/travel/events").text().matches("a sleep").count()).then_some(())
+    });
     demo.end(Signal::TERM);
 
     let refused = run(&["demo", "--port", "0", "--keep", root.path().to_str().unwrap()]);

@@ -162,8 +162,13 @@ impl System for CellWithApp {
             spawn_local(Box::pin(site.clone().watch_effects()));
         }
         if index == 0 {
-            spawn_local(Box::pin(site.operate()));
+            spawn_local(Box::pin(site.clone().operate()));
         }
+        // Like a server, keep the runtime alive after the clients have finished.
+        spawn_local(async move {
+            std::future::pending::<()>().await;
+            drop(site);
+        });
     }
 
     fn unfinished(&self, phase: Phase) -> Option<String> {

@@ -132,8 +132,8 @@ fn a_flag_conflicts_with_whatever_its_required_flag_conflicts_with() {
         };
         let mut command = command.mut_args(any_text);
         command.build();
-        let missing = |flag: String| {
-            let error = command.clone().try_get_matches_from(["skein", &flag]).err();
+        let missing = |flags: &[&str]| {
+            let error = command.clone().try_get_matches_from(["skein"].iter().chain(flags)).err();
             match error.as_ref().and_then(|it| it.get(ContextKind::InvalidArg)) {
                 Some(ContextValue::Strings(missing)) => missing.clone(),
                 _ => Vec::new(),
@@ -142,8 +142,11 @@ fn a_flag_conflicts_with_whatever_its_required_flag_conflicts_with() {
         let excludes = |a: &clap::Arg, b: &clap::Arg| command.get_arg_conflicts_with(a).contains(&b);
         let conflict = |a, b| excludes(a, b) || excludes(b, a);
         for (flag, name) in command.get_arguments().filter_map(|it| Some((it, it.get_long()?))) {
-            let missing =
-                missing(format!("--{name}{}", if flag.get_action().takes_values() { "=1" } else { "" }));
+            let (always, mut missing) = (
+                missing(&[]),
+                missing(&[&format!("--{name}{}", if flag.get_action().takes_values() { "=1" } else { "" })]),
+            );
+            missing.retain(|it| !always.contains(it));
             let is_required = |it: &&clap::Arg| {
                 !it.is_positional() && !it.is_required_set() && missing.contains(&it.to_string())
             };

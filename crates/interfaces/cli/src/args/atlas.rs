@@ -123,6 +123,6 @@ pub struct BalanceArgs {
     #[arg(long)]
     pub detach: bool,
     /// With --show: print JSON
-    #[arg(long, requires = "show", conflicts_with_all = ["move_max", "spread", "yes", "detach"])]
+    #[arg(long, requires = "show", conflicts_with_all = ["at", "off", "move_max", "spread", "yes", "detach"])]
     pub json: bool,
 }

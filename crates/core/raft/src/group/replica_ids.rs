@@ -116,7 +116,10 @@ impl<M: Machine> Group<M> {
                 }
                 Ok(_) => Err(format!("{} to delete its retired replica", replica.host)),
                 // Keep an unreachable member's current ID, because its replica may still exist.
-                Err(error) => alone.ok_or_else(|| format!("{}, which {error}", replica.host)),
+                Err(error) => alone.ok_or_else(|| match error {
+                    PeerError::Refused(why) => format!("{} to start its replica ({why})", replica.host),
+                    error => format!("{}, which {error}", replica.host),
+                }),
             };
             (*replica, replica_id)
         });

@@ -242,6 +242,10 @@ impl Apps {
         if now < not_before && not_before == key.due {
             return Ok(Handled::NotDue);
         }
+        if self.is_obsolete(&owner, &mut stored.event).await? {
+            self.commit(vec![stored.deletion()], None, step_deadline()).await?.map_err(|_| Stop::Again)?;
+            return Ok(Handled::Gone);
+        }
         // Wait for the retry delay to end, unless there is new code to run or the remaining time
         // exceeds the full delay. The latter means that the clock has been set back since the
         // failure.
@@ -252,10 +256,6 @@ impl Apps {
         if !is_redeployed && now < not_before && not_before <= later(now, stored.event.backoff() + TOLERANCE)
         {
             return Ok(Handled::Later(not_before));
-        }
-        if self.is_obsolete(&owner, &mut stored.event).await? {
-            self.commit(vec![stored.deletion()], None, step_deadline()).await?.map_err(|_| Stop::Again)?;
-            return Ok(Handled::Gone);
         }
         if stored.event.flow.awaits.is_some() {
             drop(held);

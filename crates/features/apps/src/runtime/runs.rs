@@ -5,6 +5,7 @@ use crate::rules::error::AppError;
 use crate::rules::rows::{Ending, RunHead, RunId, RunPlace, decode, later};
 use futures_util::future::BoxFuture;
 use skein_cell::ScanRequest;
+use skein_model::apps::AppChange;
 use skein_model::limits::BATCH_BYTES_MAX;
 use skein_model::system_tables::APP_RUNS;
 use skein_model::{Backoff, Slice, Value, locked};
@@ -76,7 +77,15 @@ impl Apps {
                 let why = "the run has started or is about to start, so cancelling it requires the `access` permission";
                 return Err(AppError::refused(403, why.to_owned()));
             }
-            self.stop_run(run, CANCELLED).await.map(|()| true)
+            self.stop_run(run, CANCELLED).await?;
+            // An event that waits for a retry would block its lane until the delay ends.
+            if head.error.is_some()
+                && let Err(error) =
+                    self.change(&self.0.cell, app, AppChange::EventsChanged(app.to_owned())).await
+            {
+                tracing::warn!(%run, %error, "a cancelled run's events remain until their next retry");
+            }
+            Ok(true)
         })
     }
 

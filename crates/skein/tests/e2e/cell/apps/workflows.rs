@@ -127,6 +127,12 @@ fn waiting_events_can_be_retried_and_cancelled_through_any_peer() {
     assert_eq!((events(), ok(peers[0].get("/t/paid"))), (json!([]), json!(1)));
     assert_eq!(app(&peers[0], &["runs", "a", &second])["state"], "cancelled");
     within(|| (ok(peers[0].get("/a@"))["handlers"]["order"]["waiting"] == 0).then_some(()));
+
+    peers[0].put("/t/up", "false");
+    let third = peers[0].ask("POST", "/a@order/k", ASYNC, order);
+    within(|| (events()[0]["attempts"] == 1).then_some(()));
+    assert_eq!(peers[0].ask("DELETE", third.said("location"), &[], "").status, 204);
+    within(|| (events() == json!([])).then_some(()));
     problem(&admin(&peers[0], "DELETE", "/admin/apps/a/events", ""), 400, "bad-request");
 }
 

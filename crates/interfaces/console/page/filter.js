@@ -11,6 +11,8 @@ const CONDITION = new RegExp(
   "i",
 );
 const NUMBER = /^(-?)(\d+)\.?(\d*)(?:e(.+))?$/i;
+/** Unquoted operands that are unlikely to be meant as strings, such as `.5`, `1,000` and `1&&b=2`. */
+const AMBIGUOUS = /^-?(\.\d+|\d+\.|\d+,[\d,.]*)$|^[^"]*(&&|\|\|)/;
 
 /** Normalises a JSON number to sign × 0.digits × 10^exponent.
  * @param {string} text */
@@ -36,6 +38,11 @@ function compare(a, b) {
 /** @param {string} text @returns {string} */
 const unquoted = (text) => (text[0] === '"' ? JSON.parse(text) : text);
 
+/** The text that `~` searches, with the escapes in all nested strings decoded.
+ * @param {string} text */
+const searchable = (text) =>
+  text[0] === '"' ? unquoted(text) : text.replace(new RegExp(STRING, "g"), (it) => `"${unquoted(it)}"`);
+
 /** @type {Record<string, (found: string, wanted: string) => boolean>} */
 const OPERATORS = {
   "=": (a, b) => compare(a, b) === 0,
@@ -44,7 +51,7 @@ const OPERATORS = {
   "<=": (a, b) => compare(a, b) <= 0,
   ">": (a, b) => compare(a, b) > 0,
   ">=": (a, b) => compare(a, b) >= 0,
-  "~": (a, b) => unquoted(a).toLowerCase().includes(unquoted(b).toLowerCase()),
+  "~": (a, b) => searchable(a).toLowerCase().includes(unquoted(b).toLowerCase()),
 };
 
 /** Compiles a filter to a predicate on JSON text. Throws a `SyntaxError` if the filter is invalid.
@@ -54,7 +61,7 @@ export function compile(filter) {
   const conditions = [];
   for (let rest = filter.trim(); rest;) {
     const [all, field, operator, operand] = rest.match(CONDITION) ?? [];
-    if (!all || all.match(new RegExp(STRING, "g"))?.some(json.fault)) {
+    if (!all || AMBIGUOUS.test(operand) || all.match(new RegExp(STRING, "g"))?.some(json.fault)) {
       throw new SyntaxError(
         `Cannot parse \`${rest}\`. Write conditions such as \`size >= 7 and address.city = "New York"\`. ` +
           "The operators are =, !=, <, <=, >, >= and ~ (contains).",

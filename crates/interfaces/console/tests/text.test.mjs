@@ -63,6 +63,20 @@ test("a filter compares exactly, and rejects what it cannot parse", () => {
   }
 });
 
+test("a filter finds text in arrays and objects regardless of JSON escapes", () => {
+  const row = String.raw`{"tags":["Troms\u00f8","a\/b","C:\\new"]}`;
+  for (const filter of ["tags ~ tromsø", ". ~ a/b", String.raw`. ~ "C:\\new"`])
+    assert.ok(compile(filter)(row), filter);
+  assert.ok(!compile(". ~ 00f8")(row));
+});
+
+test("a filter does not mistake a malformed number or conjunction for a string", () => {
+  for (const filter of ["n > .5", "n != 5.", "n < 1,000", "a=1&&b=2", "a=1||a=2"])
+    assert.throws(() => compile(filter), /Cannot parse/, filter);
+  for (const text of ["0150", "2026-01-31", "10.0.0.1"]) assert.ok(compile(`. = ${text}`)(`"${text}"`), text);
+  assert.ok(compile('. = "a&&b"')('"a&&b"'));
+});
+
 test("a merge keeps the changes of both sides, unless they are to the same field", () => {
   assert.equal(merge('{"a":1,"b":1,"c":1}', '{"a":1.10,"b":1}', '{"a":1,"c":1,"d":2}'), '{"a":1.10,"d":2}');
   for (const mine of ['{"a":3}', "{}", "[]", '{"a":1'])

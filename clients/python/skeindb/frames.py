@@ -104,6 +104,8 @@ class Layout:
     type: pa.DataType | None = None
     sampled: pa.Schema | None = None
     """The schema of the first rows, if all others have to fit it."""
+    ignores_values: bool = False
+    """Whether the caller selects no value column, so that large values are acceptable."""
 
     @staticmethod
     def of(query: Query, values: Values) -> Layout:
@@ -147,7 +149,10 @@ class Layout:
         for line, encoded, exists in zip(lines.split(b"\n"), *marks, strict=False):
             if encoded and self.text == "json":
                 raise Decode('some values are not JSON; read them with values="bytes"')
-            if encoded:
+            if encoded and self.ignores_values:
+                values.append(b"")
+                types.append(None)
+            elif encoded:
                 blob = blob_of(streams.objects(line + b"\n")[0])
                 if isinstance(blob, Large):
                     raise Decode("some values are large; iterate over the scan, and download them")
@@ -246,7 +251,7 @@ def declared(schema: pa.Schema, text: str | None) -> Layout:
     """The layout for a frame whose columns, including `key`, the application has declared."""
     fields = [it for it in schema if it.name not in ("key", "time", "author", "deleted")]
     if text or not fields:
-        layout = Layout(True, text=text or "bytes")
+        layout = Layout(True, text=text or "bytes", ignores_values=not fields)
     elif [it.name for it in fields] == ["value"]:
         layout = Layout(True, type=fields[0].type)
     else:

@@ -1,5 +1,6 @@
 """Distributed writes and micro-batches without an engine. test_heavy.py runs the real ones."""
 
+import io
 import json
 import pickle
 import random
@@ -199,6 +200,16 @@ def test_binary_keys_must_be_declared(table):
     assert block["key"].to_pylist() == [b"\xff"]
     with pytest.raises(skeindb.Decode, match="key binary"):
         next(frames.blocks(frames.declared(pa.schema({"key": pa.string()}), None), part))
+
+
+def test_a_schema_without_value_columns_accepts_large_values(table):
+    changes = stream(table, table.scan().time)
+    table.upload("film", io.BytesIO(bytes(17 << 20)))
+    table.delete("film")
+    parts = changes.between(changes.initial(), changes.latest(changes.initial()))
+    layout = frames.declared(pa.schema({"key": pa.string(), "deleted": pa.bool_()}), None)
+    [block] = [block for it in parts for block in frames.blocks(layout, it)]
+    assert block.sort_by("time")["deleted"].to_pylist() == [False, True]
 
 
 def test_blocks_do_not_depend_on_how_lines_arrive(monkeypatch):

@@ -329,6 +329,10 @@ impl GeoState {
             GeoChange::Settle { fence, time, progress } => {
                 if group.fence == *fence && group.fenced_at.is_none() {
                     settle(group, home.site, *time, progress);
+                    needs_fence = group.rollback.is_none() && has_regained_divergent_writes(group, progress);
+                    if needs_fence {
+                        group.roll_back(true);
+                    }
                 }
             }
             GeoChange::Open { ranges, start } => {
@@ -560,6 +564,18 @@ fn change_writer(
         (range.pending, changed) = (Some(change.clone()), true);
     }
     Ok(changed)
+}
+
+/// Whether this cell has forgotten that it became a range's writer, and may hold divergent writes
+/// from before that time. It was rolled back even if it has lost no write of its own. A cell
+/// without watermarks needs no recovery, because its initial copy replaces those writes.
+fn has_regained_divergent_writes(group: &GeoGroup, progress: &[(Watermarks, bool)]) -> bool {
+    group.ranges.iter().zip(progress).any(|(range, (marks, _))| {
+        !range.filled
+            && marks.has_any()
+            && range.adopts_divergent_writes(&group.me)
+            && !range.is_opening(&group.me)
+    })
 }
 
 /// Completes the changes that were waiting for a fence. No write that the fence forbids has a

@@ -30,6 +30,11 @@ pub(crate) struct RowHead {
     pub(crate) is_deletion: bool,
 }
 
+impl RowHead {
+    /// The origin timestamp of a deletion that only undoes a divergent write.
+    pub(crate) const UNDONE: TxClock = TxClock(1);
+}
+
 /// The action to take on a local row.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum SyncAction {
@@ -145,6 +150,8 @@ impl RangeSync {
                 && have.covers(it.origin)
                 && it.origin.time <= tombstones.own
                 && self.cleans.is_none()
+                // A recovery may have undone a divergent write while it read from a lagging cell.
+                && !(self.recovers && own.is_some_and(|own| own.origin.time == RowHead::UNDONE))
         };
         // Infer a remote deletion only once the other cell has its initial copy. Until then, that
         // cell may be missing rows that it lost while outside the group.

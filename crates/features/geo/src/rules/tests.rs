@@ -327,3 +327,23 @@ fn a_cell_that_has_begun_a_take_over_vouches_for_no_write_beyond_its_mark() {
     osl.settle(70, &[(1, 40)]);
     assert_eq!([40, 50].map(|time| arrival(&osl, time)), [Arrival::Here, Arrival::Divergent]);
 }
+
+#[test]
+fn a_writer_whose_rollback_brings_back_divergent_writes_recovers() {
+    let [mut first, mut second, _] = TestCell::three();
+    let mut snapshot = TestCell(1, first.1.clone());
+    second.take_over(20, &[(1, 10)]);
+    first.hear(&second, 30, &[(2, 25)]);
+    let range = &first.group().ranges[0];
+    first.change(GeoChange::Synced { range: range.id, cleaned: range.cleaning }).unwrap();
+    let change = WriterChange::HandOver { to: "ams".into() };
+    second.change(GeoChange::Writer { change, table: None }).unwrap();
+    second.settle(40, &[(1, 35)]);
+    first.hear(&second, 50, &[(2, 40)]);
+    first.open(51);
+    second.hear(&first, 60, &[(1, 55)]);
+    assert_eq!(first.group().rollback, None);
+
+    snapshot.hear(&second, 70, &[(2, 5)]);
+    assert!(snapshot.group().rollback.is_some(), "{:?}", snapshot.group());
+}

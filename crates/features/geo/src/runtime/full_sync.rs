@@ -480,6 +480,10 @@ impl FullSync<'_> {
         {
             return self.reject(format!("the remote cell still has divergent writes in {share}")).await;
         }
+        // A writer's rollback can bring back divergent writes that it had already set aside. No
+        // later sync would replace them, and the writer would adopt them.
+        let replaces_divergent = full_sync.cleans.is_some()
+            || full_sync.recovers && self.range.adopts_divergent_writes(&self.group.me);
         let keys = KeyRange {
             start: full_sync.next.clone().unwrap_or_default(),
             end: next.clone().or(share.keys.end.clone()),
@@ -512,7 +516,7 @@ impl FullSync<'_> {
                 own_head.is_some_and(|it| self.group.is_divergent(&divergent_writes, it.origin));
             match (full_sync.compare(own_head, their_head, &self.have, tombstones), own, own_head) {
                 _ if their_head.is_some_and(|it| self.group.is_divergent(&divergent_writes, it.origin)) => {}
-                (_, own, _) if is_divergent && full_sync.cleans.is_some() => {
+                (_, own, _) if is_divergent && replaces_divergent => {
                     self.take(full_sync, key, their, own).await?
                 }
                 (SyncAction::Take, None, _) if self.source_stale.contain(their_head) => {
@@ -615,7 +619,7 @@ impl FullSync<'_> {
         }
         // Give the deletion a minimal origin timestamp, so that any later change that the writer
         // makes to the row supersedes it.
-        let op = op.unwrap_or_else(|| self.deletion(key, Origin { time: TxClock(1), ..origin }));
+        let op = op.unwrap_or_else(|| self.deletion(key, Origin { time: RowHead::UNDONE, ..origin }));
         // If the row was modified concurrently, the record is stale and the page is retried.
         self.push(RowOp { or_skip: false, ..op }, &divergent_write);
         Ok(())

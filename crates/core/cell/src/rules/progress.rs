@@ -158,7 +158,7 @@ mod tests {
             (status.bytes, status.bytes_total, status.rows, status.rows_total),
             (0, Some(2000), 0, Some(20))
         );
-        assert!(status.waits_for.unwrap().contains("quorum of every cohort"));
+        assert!(status.waits_for.unwrap().contains("receive the new atlas"));
         // A replica that was added but has no log entries yet does not count towards the progress.
         let added = led(vec![replica(2, false, Some(500), None), replica(3, false, None, None)]);
         let status = of_move(&growing(), Some(&added)).unwrap();

@@ -140,11 +140,14 @@ fn the_commands_of_the_readme_do_what_it_says() {
 #[test]
 fn the_client_s_example_does_what_it_says_and_is_what_its_readme_shows() {
     let example = include_str!("../../../interfaces/client/examples/stock.rs")
-        .replace("[address]", "[\"localhost:7070\"]");
-    let shown = blocks(include_str!("../../../interfaces/client/README.md"), "rust").concat();
-    assert!(!shown.is_empty());
-    let indented: Vec<String> = shown.lines().map(|line| format!("    {line}")).collect();
-    assert!(example.contains(&indented.join("\n")), "{shown}");
+        .replace("[address]", "[\"localhost:7070\"]")
+        + include_str!("../../../interfaces/client/examples/shop_admin.rs");
+    let all = blocks(include_str!("../../../interfaces/client/README.md"), "rust");
+    assert!(!all.is_empty());
+    for shown in all {
+        let indented: Vec<String> = shown.lines().map(|line| format!("    {line}")).collect();
+        assert!(example.contains(&indented.join("\n")), "{shown}");
+    }
 
     let scratch = tempfile::tempdir().unwrap();
     let server = Server::solo(&scratch.path().join("data"));

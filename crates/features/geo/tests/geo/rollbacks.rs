@@ -100,6 +100,7 @@ async fn a_recovery_takes_no_deleted_row_from_a_cell_that_skipped_the_deletion()
     }
     assert!(released(ams) < deleted);
     gets(&world.cells[OSL], &["after", "old"]).await;
+    gets(nyc, &EXPECTED).await;
 
     isolate(&world, AMS);
     let change = GeoChange::RolledBack { lost: nyc.now(), is_partial: true };

@@ -70,7 +70,7 @@ export function compile(filter) {
     const path = (field.match(new RegExp(NAME, "g")) ?? []).map(unquoted);
     const wanted = json.fault(operand) ? JSON.stringify(operand) : operand;
     conditions.push((value) => {
-      const found = path.reduce((text, name) => json.members(text)?.get(name) ?? "", value.trim());
+      const found = path.reduce((text, name) => json.children(text)?.get(name) ?? "", value.trim());
       return found !== "" && OPERATORS[operator](found, wanted);
     });
     rest = rest.slice(all.length);

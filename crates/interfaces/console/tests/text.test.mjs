@@ -70,6 +70,15 @@ test("a filter finds text in arrays and objects regardless of JSON escapes", () 
   assert.ok(!compile(". ~ 00f8")(row));
 });
 
+test("a filter addresses the elements of arrays by position", () => {
+  const filters = ["tags.0 = a", "tags.1.n = 2", "tags.2.0 = 3", "tags.0 = b", "tags.3 != 0", "none.0 != 0"];
+  const row = '{"tags": ["a", {"n": 2}, [3]], "none": []}';
+  assert.deepEqual(
+    filters.filter((it) => compile(it)(row)),
+    filters.slice(0, 3),
+  );
+});
+
 test("a filter does not mistake a malformed number or conjunction for a string", () => {
   for (const filter of ["n > .5", "n != 5.", "n < 1,000", "a=1&&b=2", "a=1||a=2"])
     assert.throws(() => compile(filter), /Cannot parse/, filter);

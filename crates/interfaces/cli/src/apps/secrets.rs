@@ -13,8 +13,13 @@ use std::io::{self, IsTerminal, Read};
 pub(super) async fn run(admin: &mut AppAdmin, verb: &SecretVerb) -> Result<Exit, CliError> {
     let path = |name| format!("/secrets?name={}", path_segment(name));
     match verb {
-        SecretVerb::Set { app, name } => {
+        SecretVerb::Set { app, name, misplaced } => {
             let what = format!("cannot set a secret of app {app}");
+            if !misplaced.is_empty() {
+                return Err(CliError::new(Exit::Usage, what)
+                    .because("the value is read from standard input, because other users can see arguments")
+                    .next("redirect a file with <, or use a pipe"));
+            }
             admin.request(&what, call(Method::PUT, app, &path(name)).body(read_value(&what)?)).await?;
             output::out(format_args!("{app}: secret {name} set"));
         }

@@ -303,6 +303,9 @@ pub enum SecretVerb {
         app: String,
         /// The secret's name: letters, digits, _ and -
         name: String,
+        /// A misplaced value, which the parser would otherwise print in its error.
+        #[arg(hide = true)]
+        misplaced: Vec<String>,
     },
     /// List the names of an app's secrets
     List {

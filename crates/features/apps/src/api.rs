@@ -101,30 +101,30 @@ fn routes() -> Vec<Route> {
         .responses(&[(200, "Done."), (204, "No call is available.")])
         .returns(ANY, "Value")
         .may_wait(),
-        Route::new(ADMIN, READ, &["/admin/apps"], SEE, |r| Box::pin(admin::answer(Operation::List, r)))
+        Route::new(ADMIN, READ, &["/admin/apps"], SEE, |r| Box::pin(admin::respond(Operation::List, r)))
             .summary("List the apps.")
             .refreshes_catalog(),
         Route::new(ADMIN, READ, &["/admin/apps/{app}"], SEE, |r| {
-            Box::pin(admin::answer(Operation::Document, r))
+            Box::pin(admin::respond(Operation::Document, r))
         })
         .summary("Get an app's manifest and versions.")
         .parameters(&[APP])
         .refreshes_catalog(),
         Route::new(ADMIN, &[Put], &["/admin/apps/{app}"], OF_APP, |r| {
-            Box::pin(admin::answer(Operation::Document, r))
+            Box::pin(admin::respond(Operation::Document, r))
         })
         .summary("Deploy an app from JavaScript, WebAssembly or a manifest.")
         .parameters(&[APP, IF_MATCH, IF_ABSENT])
         .body(ANY, "Value")
         .refreshes_catalog(),
         Route::new(ADMIN, &[Delete], &["/admin/apps/{app}"], ACCESS, |r| {
-            Box::pin(admin::answer(Operation::Document, r))
+            Box::pin(admin::respond(Operation::Document, r))
         })
         .summary("Remove an app and discard its events.")
         .parameters(&[APP])
         .refreshes_catalog(),
         Route::new(ADMIN, READ, &["/admin/apps/{app}/code"], ACCESS, |r| {
-            Box::pin(admin::answer(Operation::Code, r))
+            Box::pin(admin::respond(Operation::Code, r))
         })
         .summary("Download an app's code.")
         .parameters(&[APP])
@@ -133,55 +133,55 @@ fn routes() -> Vec<Route> {
         .shows_values()
         .refreshes_catalog(),
         Route::new(ADMIN, READ, &["/admin/apps/{app}/status"], SEE, |r| {
-            Box::pin(admin::answer(Operation::Status, r))
+            Box::pin(admin::respond(Operation::Status, r))
         })
         .summary("Get the queue lengths, rates and durations of an app's handlers.")
         .parameters(&[APP])
         .label("apps"),
         Route::new(ADMIN, READ, &["/admin/apps/{app}/log"], ACCESS, |r| {
-            Box::pin(admin::answer(Operation::Log, r))
+            Box::pin(admin::respond(Operation::Log, r))
         })
         .summary("Get the most recent lines of an app's log.")
         .parameters(&[APP, LOG_AFTER])
         .label("apps"),
         Route::new(ADMIN, &[Post], &["/admin/apps/{app}/rollback"], ACCESS, |r| {
-            Box::pin(admin::answer(Operation::Rollback, r))
+            Box::pin(admin::respond(Operation::Rollback, r))
         })
         .summary("Roll back an app to an earlier version.")
         .parameters(&[APP, TO_VERSION])
         .label("apps"),
         Route::new(ADMIN, &[Post], &["/admin/apps/{app}/pause"], ACCESS, |r| {
-            Box::pin(admin::answer(Operation::Pause(true), r))
+            Box::pin(admin::respond(Operation::Pause(true), r))
         })
         .summary("Pause an app: reject its calls and keep its events queued.")
         .parameters(&[APP])
         .label("apps"),
         Route::new(ADMIN, &[Post], &["/admin/apps/{app}/resume"], ACCESS, |r| {
-            Box::pin(admin::answer(Operation::Pause(false), r))
+            Box::pin(admin::respond(Operation::Pause(false), r))
         })
         .summary("Resume a paused app.")
         .parameters(&[APP])
         .label("apps"),
         Route::new(ADMIN, READ, &["/admin/apps/{app}/dead"], ACCESS, |r| {
-            Box::pin(admin::answer(Operation::Dead, r))
+            Box::pin(admin::respond(Operation::Dead, r))
         })
         .summary("List dead letters (events that have failed permanently).")
         .parameters(&[APP])
         .label("apps"),
         Route::new(ADMIN, &[Post], &["/admin/apps/{app}/dead"], ACCESS, |r| {
-            Box::pin(admin::answer(Operation::Dead, r))
+            Box::pin(admin::respond(Operation::Dead, r))
         })
         .summary("Retry dead letters.")
         .parameters(&[APP, EVENT_ID])
         .label("apps"),
         Route::new(ADMIN, &[Delete], &["/admin/apps/{app}/dead"], ACCESS, |r| {
-            Box::pin(admin::answer(Operation::Dead, r))
+            Box::pin(admin::respond(Operation::Dead, r))
         })
         .summary("Discard dead letters.")
         .parameters(&[APP, EVENT_ID])
         .label("apps"),
         Route::new(ADMIN, &[Post], &["/admin/apps/{app}/replay"], ACCESS, |r| {
-            Box::pin(admin::answer(Operation::Replay, r))
+            Box::pin(admin::respond(Operation::Replay, r))
         })
         .summary("Replay the next page of existing rows through a trigger.")
         .parameters(&[APP, TRIGGER, TRIGGER_TABLE, SINCE, FROM_PAGE])
@@ -218,7 +218,7 @@ fn routes() -> Vec<Route> {
             .label("apps")
             .refreshes_catalog(),
         Route::new(ADMIN, &[Put], &["/admin/apps/{app}/secrets"], ACCESS, |r| {
-            Box::pin(admin::answer(Operation::Secret, r))
+            Box::pin(admin::respond(Operation::Secret, r))
         })
         .summary("Set a secret to the text in the body.")
         .parameters(&[APP, SECRET])
@@ -226,7 +226,7 @@ fn routes() -> Vec<Route> {
         .label("apps")
         .refreshes_catalog(),
         Route::new(ADMIN, &[Delete], &["/admin/apps/{app}/secrets"], ACCESS, |r| {
-            Box::pin(admin::answer(Operation::Secret, r))
+            Box::pin(admin::respond(Operation::Secret, r))
         })
         .summary("Remove a secret.")
         .parameters(&[APP, SECRET])

@@ -120,12 +120,22 @@ impl Apps {
     /// Looks up an app, refreshing the catalog first if this peer does not know the name.
     pub fn app<'a>(&'a self, name: &'a str, deadline: Instant) -> BoxFuture<'a, Result<Arc<App>, AppError>> {
         Box::pin(async move {
-            if let Ok(app) = self.known_app(name) {
-                return Ok(app);
-            }
-            self.refresh(deadline).await?;
-            self.known_app(name)
+            let found = self.find_or_refresh(|| self.known_app(name).ok(), deadline).await?;
+            found.ok_or_else(|| AppError::no_app(name))
         })
+    }
+
+    /// Looks something up in the catalog. If this peer's copy lacks it, refreshes the copy first.
+    async fn find_or_refresh<T>(
+        &self,
+        find: impl Fn() -> Option<T>,
+        deadline: Instant,
+    ) -> Result<Option<T>, RequestError> {
+        if let found @ Some(_) = find() {
+            return Ok(found);
+        }
+        self.refresh(deadline).await?;
+        Ok(find())
     }
 
     /// Waits up to `within` for a call to hand to an external worker.

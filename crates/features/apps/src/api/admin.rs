@@ -61,7 +61,7 @@ pub(super) enum Operation {
     Secret,
 }
 
-pub(super) async fn answer(route: Operation, request: Request<'_>) -> HttpResult {
+pub(super) async fn respond(route: Operation, request: Request<'_>) -> HttpResult {
     let Request { view, verb, name, query, headers, body, .. } = request;
     let apps = match (route, verb) {
         (Operation::List, _) => {

@@ -177,6 +177,12 @@ impl Listener {
     pub(crate) fn handler(&self) -> Option<&str> {
         self.app.queues.iter().find(|(_, queue)| **queue == self.queue).map(|(name, _)| &name[..])
     }
+
+    /// Whether the handler is a workflow in the app's active version.
+    pub(crate) fn is_workflow(&self) -> bool {
+        let handlers = &self.app.version.manifest.handlers;
+        self.handler().and_then(|name| handlers.get(name)).is_some_and(|it| it.is_workflow)
+    }
 }
 
 /// Rejects a direct call to a handler that is triggered by a table or a schedule, because the

@@ -4,24 +4,40 @@
 use skein_model::apps::Secret;
 
 const MASK: &str = "[secret]";
+/// The shortest beginning of a secret that is masked where a text was truncated.
+const PREFIX_BYTES_MIN: usize = 4;
 
-/// Replaces each secret, whether it occurs verbatim or within a JSON string. Returns whether any
-/// secret was found.
-pub(crate) fn redact(text: &mut String, secrets: &[&Secret]) -> bool {
+/// The forms in which a secret may occur: verbatim, in a JSON string, and quoted by an error.
+fn forms(secret: &Secret) -> [String; 3] {
+    let unquoted = |text: String| text[1..text.len() - 1].to_owned();
+    let text = secret.expose();
+    [text.to_owned(), unquoted(serde_json::Value::from(text).to_string()), unquoted(format!("{text:?}"))]
+}
+
+/// Whether the text contains one of the secrets.
+pub(crate) fn contains_secret(text: &str, secrets: &[Secret]) -> bool {
+    secrets.iter().flat_map(forms).any(|form| text.contains(&form))
+}
+
+/// Replaces each secret. The beginning of a secret is also replaced if `…` follows it, because
+/// workers and errors truncate long texts without knowing the secrets.
+pub(crate) fn redact(text: &mut String, secrets: &[&Secret]) {
     // Find all occurrences before replacing any, because secrets may overlap.
-    let mut is_secret = Vec::new();
-    for secret in secrets {
-        let quoted = serde_json::Value::from(secret.expose()).to_string();
-        for form in [secret.expose(), &quoted[1..quoted.len() - 1]] {
-            for (at, _) in text.match_indices(form) {
-                is_secret.resize(text.len(), false);
-                is_secret[at..at + form.len()].fill(true);
-            }
+    let mut spans = Vec::new();
+    for form in secrets.iter().flat_map(|secret| forms(secret)) {
+        spans.extend(text.match_indices(&form).map(|(at, _)| at..at + form.len()));
+        let start = &form[..form.ceil_char_boundary(PREFIX_BYTES_MIN)];
+        for (at, _) in text.match_indices(start) {
+            let common = text[at..].bytes().zip(form.bytes()).take_while(|(a, b)| a == b).count();
+            let end = text.floor_char_boundary(at + common);
+            spans.extend(text[end..].starts_with('…').then_some(at..end));
         }
     }
-    if is_secret.is_empty() {
-        return false;
+    if spans.is_empty() {
+        return;
     }
+    let mut is_secret = vec![false; text.len()];
+    spans.into_iter().for_each(|span| is_secret[span].fill(true));
     for (at, character) in std::mem::take(text).char_indices() {
         if !is_secret[at] {
             text.push(character);
@@ -29,7 +45,6 @@ pub(crate) fn redact(text: &mut String, secrets: &[&Secret]) -> bool {
             text.push_str(MASK);
         }
     }
-    true
 }
 
 #[cfg(test)]
@@ -37,17 +52,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn overlapping_and_escaped_secrets_are_masked_completely() {
-        let secrets =
-            ["password", "password-två", "two\n\"lines"].map(|it| Secret::new(it.as_bytes()).unwrap());
-        for (text, expected) in [
-            ("password-två, ö password", "[secret], ö [secret]"),
-            (r#"{"key":"two\n\"lines"}"#, r#"{"key":"[secret]"}"#),
-            ("pass word", "pass word"),
+    fn overlapping_escaped_and_truncated_secrets_are_masked_completely() {
+        let secrets = ["password", "password-två", "two\n\"lines", "bell\u{7}tower"]
+            .map(|it| Secret::new(it.as_bytes()).unwrap());
+        for (text, expected, is_contained) in [
+            ("password-två, ö password", "[secret], ö [secret]", true),
+            (r#"{"key":"two\n\"lines"}"#, r#"{"key":"[secret]"}"#, true),
+            (r"bell\u{7}tower", "[secret]", true),
+            ("pass word", "pass word", false),
+            (r#""x passw…" is invalid"#, r#""x [secret]…" is invalid"#, false),
+            ("password-tv…", "[secret]…", true),
+            ("pas…", "pas…", false),
         ] {
             let mut redacted = text.to_owned();
-            assert_eq!(redact(&mut redacted, &secrets.each_ref()), text != expected);
-            assert_eq!(redacted, expected);
+            redact(&mut redacted, &secrets.each_ref());
+            assert_eq!((&redacted[..], contains_secret(text, &secrets)), (expected, is_contained));
         }
     }
 }

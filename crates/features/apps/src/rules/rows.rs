@@ -19,7 +19,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// The leading format byte of a postcard-encoded value. Zero denotes a [`RowChange`].
-const FORMAT: u8 = 3;
+const FORMAT: u8 = 4;
 
 pub(crate) fn encode(value: &impl Serialize) -> Value {
     // Writing to memory cannot fail.
@@ -186,9 +186,32 @@ pub(crate) struct FlowState {
     /// Whether any step has written a row, emitted an event, made a call or sent an HTTP request.
     pub(crate) has_effects: bool,
     pub(crate) replies: Vec<Value>,
-    /// The run that the workflow is waiting for, the name of the waiting step, and when the wait
-    /// began.
-    pub(crate) awaits: Option<(RunId, String, TxClock)>,
+    pub(crate) awaits: Option<PendingCall>,
+}
+
+/// A call whose result a workflow is waiting for.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct PendingCall {
+    pub(crate) run: RunId,
+    /// The name of the waiting step.
+    pub(crate) step: String,
+    /// When the wait began.
+    pub(crate) since: TxClock,
+    /// Whether a called handler is a workflow, which may send a request and then reject the call.
+    pub(crate) calls_workflow: bool,
+}
+
+impl PendingCall {
+    /// Whether the call may be made again after it has ended in this way. A second call is a new
+    /// event, so its requests would have different idempotency keys.
+    pub(crate) fn may_repeat_after(&self, ending: &Ending) -> bool {
+        match ending {
+            // A workflow that has sent a request fails with `RunFailed` instead.
+            Err(AppError::Failed(_)) => true,
+            Err(AppError::Refused { .. }) => !self.calls_workflow,
+            _ => false,
+        }
+    }
 }
 
 impl Event {
@@ -241,6 +264,11 @@ impl Event {
     pub(crate) fn advance(&mut self) {
         (self.attempts, self.retry, self.sender.caller) = (0, None, None);
         self.flow.may_repeat_last = false;
+    }
+
+    /// Whether a client is waiting for this event's result, possibly through workflows.
+    pub(crate) fn is_synchronous(&self) -> bool {
+        self.sender.is_synchronous && self.place.is_some()
     }
 
     /// Whether a workflow receives this event's failure.

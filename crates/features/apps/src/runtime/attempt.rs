@@ -11,7 +11,7 @@ use crate::rules::protocol::{
     Call, DATA_BYTES_MAX, FlowQuestion, Item, Object, Report, Request, ScanQuestion, ToWorker, array,
     clipped, parse_delay,
 };
-use crate::rules::redaction::redact;
+use crate::rules::redaction::{contains_secret, redact};
 use crate::rules::retry::Cause;
 use crate::rules::rows::{Due, Sender, number_of};
 use crate::workers::{Lease, UsualReads, WorkerError};
@@ -419,10 +419,7 @@ impl<'a> Attempt<'a> {
     async fn secret(&mut self, name: &str) -> Result<Bytes, Stop> {
         let app = &self.scope.app.name;
         let find = || self.apps.known_app(app).ok()?.secrets.get(name).cloned();
-        if find().is_none() {
-            self.apps.refresh(self.scope.deadline).await?;
-        }
-        let secret = find().ok_or_else(|| {
+        let secret = self.apps.find_or_refresh(find, self.scope.deadline).await?.ok_or_else(|| {
             failed(format!("the secret {name:?} is not set; run `skein app secret set {app} {name}`"))
         })?;
         let response = Object::new().with("value", secret.expose()).end();
@@ -448,8 +445,7 @@ impl<'a> Attempt<'a> {
 
     /// Rejects a step's name or result if it contains a secret that the workflow has read.
     pub(super) fn check_storable(&self, bytes: &[u8]) -> Result<(), AppError> {
-        let secrets = Vec::from_iter(&self.secrets);
-        if !secrets.is_empty() && redact(&mut String::from_utf8_lossy(bytes).into_owned(), &secrets) {
+        if !self.secrets.is_empty() && contains_secret(&String::from_utf8_lossy(bytes), &self.secrets) {
             let why = "the name or result of a step contains a secret, which would be stored and backed up; \
                        return only the fields that later steps need";
             return Err(AppError::Invalid(why.to_owned()));
@@ -616,20 +612,16 @@ impl<'a> Attempt<'a> {
         self.draft.scans += 1;
         self.draft.has_strict_scan |= phantoms.as_deref() != Some("allowed");
         self.check_is_first()?;
-        let is_within = |row: &&Row| row.0 == table && keys.contains(&row.1);
-        let own: Vec<Row> = self.draft.writes.keys().filter(is_within).cloned().collect();
+        let own = self.draft.writes_to(table).filter(|(key, _)| keys.contains(key));
+        let own = Vec::from_iter(own.map(|(key, value)| Found { key: key.clone(), time: None, value }));
         let wanted = rows_wanted(limit);
         let mut request = ScanRequest { keys_only: false, ..ScanRequest::keys(table, keys.start, keys.end) };
         request.window.until = self.scope.snapshot;
         let (stored, _) =
             self.apps.scan(request, (wanted + own.len(), VALUE_BYTES_MAX), self.scope.deadline).await?;
         self.count_scanned(value_bytes(&stored))?;
-        let mut rows: BTreeMap<_, _> =
-            stored.into_iter().map(|row| (row.key.clone(), Found::from(row))).collect();
-        for row in own {
-            let value = self.draft.written(&row).flatten();
-            rows.insert(row.1.clone(), Found { key: row.1, time: None, value });
-        }
+        let mut rows = BTreeMap::new();
+        rows.extend(stored.into_iter().map(Found::from).chain(own).map(|row| (row.key.clone(), row)));
         let rows: Vec<_> = rows.into_values().filter(|row| row.value.is_some()).take(wanted).collect();
         let known = self.draft.reads.len();
         let response = self.return_rows(table, &rows, limit)?;

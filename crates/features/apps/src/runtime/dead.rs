@@ -83,20 +83,16 @@ impl Apps {
                     let mut ops = Vec::new();
                     // An event that is retried and fails again during this pass remains a dead
                     // letter.
-                    let rows: Vec<_> = rows
-                        .iter()
-                        .filter(|row| id.map_or(row.time <= began, |id| id == id_of(row)))
-                        .filter(|row| {
-                            id.is_some()
-                                || !retries
-                                || !event_of(row).is_ok_and(|it| it.is_called_by_workflow())
-                        })
-                        .collect();
-                    for row in &rows {
+                    let mut count = 0;
+                    for row in rows.iter().filter(|row| id.map_or(row.time <= began, |id| id == id_of(row))) {
+                        let mut event = Event { attempts: 0, not_before: TxClock::ZERO, ..event_of(row)? };
+                        if retries && id.is_none() && event.is_called_by_workflow() {
+                            continue;
+                        }
+                        count += 1;
                         let deletion = RowOp::new(DEAD_LETTERS, row.key.clone(), WriteOp::Delete);
                         ops.push(RowOp { expect: vec![Expect::VersionIn(vec![row.time])], ..deletion });
-                        let mut event = Event { attempts: 0, not_before: TxClock::ZERO, ..event_of(row)? };
-                        event.former_run = event.place.take().map(|place| place.run).or(event.former_run);
+                        (event.former_run, event.place) = (event.run(), None);
                         // An administrator who retries one specific event has approved it, so clear
                         // the caller to skip the permission check.
                         event.sender.caller.take_if(|_| id.is_some());
@@ -112,7 +108,7 @@ impl Apps {
                             "the list changed after {cleared} events were processed; retry the request"
                         )));
                     }
-                    cleared += rows.len();
+                    cleared += count;
                 }
             }
             match id {

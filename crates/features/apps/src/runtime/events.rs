@@ -189,10 +189,7 @@ impl Apps {
                 .owner(queue)
                 .map(|(app, name)| Owner { app: app.clone(), name: name.to_owned() })
         };
-        if known().is_none() {
-            self.refresh(step_deadline()).await?;
-        }
-        Ok(known())
+        self.find_or_refresh(known, step_deadline()).await
     }
 
     /// Builds the execution context for an event. A workflow keeps the app version with which it

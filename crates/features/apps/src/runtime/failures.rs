@@ -39,7 +39,7 @@ impl Apps {
             location,
             attempts: event.attempts,
             policy: event.retry.unwrap_or(RetryPolicy::DEFAULT),
-            is_synchronous: event.sender.is_synchronous && event.place.is_some(),
+            is_synchronous: event.is_synchronous(),
             has_failed_step: event.flow.steps.iter().any(|it| it.has_failed),
         };
         let (name, mut ops) = (format!("{}@{}", owner.app.name, owner.name), Vec::new());

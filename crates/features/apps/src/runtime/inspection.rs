@@ -71,7 +71,7 @@ fn describe(handler: &str, StoredEvent { key, event, .. }: &StoredEvent) -> Wait
         attempts: event.attempts,
         error: (event.attempts != 0).then(|| event.error.clone()),
         steps: event.step_infos(),
-        waits_for: event.flow.awaits.as_ref().map(|(run, ..)| run.to_string()),
+        waits_for: event.flow.awaits.as_ref().map(|call| call.run.to_string()),
     }
 }
 

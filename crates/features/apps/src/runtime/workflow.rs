@@ -12,7 +12,7 @@ use crate::rules::protocol::{
 };
 use crate::rules::queue::Handled;
 use crate::rules::retry::RetryPolicy;
-use crate::rules::rows::{Event, Sender, Step, between, encode, number_of};
+use crate::rules::rows::{Event, PendingCall, Sender, Step, between, encode, number_of};
 use crate::workers::Lease;
 use bytes::Bytes;
 use skein_model::apps::AppVersion;
@@ -192,7 +192,7 @@ impl Apps {
             FlowQuestion::Call(mut item) => {
                 let (key, data) = (item.key()?, item.data()?);
                 let emits = attempt.scope.recipients(&item.name)?.into_iter();
-                let is_synchronous = event.sender.is_synchronous && event.place.is_some() && emits.len() == 1;
+                let is_synchronous = event.is_synchronous() && emits.len() == 1;
                 let emits: Vec<_> = emits
                     .map(|to| Emitted {
                         to,
@@ -203,8 +203,10 @@ impl Apps {
                     })
                     .collect();
                 self.0.stats.emitted(&owner.app, &owner.name, &emits);
+                let calls_workflow = emits.iter().any(|it| it.to.is_workflow());
                 let (run, begin) = self.begin_run(&owner.app, (event.first.hash, event.depth), emits, true);
-                (event.flow.awaits, ops) = (Some((run, name, self.now())), begin);
+                event.flow.awaits = Some(PendingCall { run, step: name, since: self.now(), calls_workflow });
+                ops = begin;
             }
             FlowQuestion::Finish => {
                 let replies = std::mem::take(&mut event.flow.replies);
@@ -288,9 +290,10 @@ impl Apps {
     /// the run is still in progress, the workflow sleeps for a quarter of the time that it has
     /// already waited.
     pub(super) async fn await_callee(&self, owner: &Owner, mut stored: StoredEvent) -> Result<Handled, Stop> {
-        let Some((run, name, since)) = stored.event.flow.awaits.clone() else { return Err(Stop::Again) };
-        let waited = between(since, self.now());
-        let Some(ending) = self.await_run(run, Instant::now() + LOOK.start.saturating_sub(waited)).await?
+        let Some(call) = stored.event.flow.awaits.clone() else { return Err(Stop::Again) };
+        let waited = between(call.since, self.now());
+        let Some(ending) =
+            self.await_run(call.run, Instant::now() + LOOK.start.saturating_sub(waited)).await?
         else {
             let delay = (waited / 4).clamp(LOOK.start / 4, LOOK.end);
             return self
@@ -299,8 +302,7 @@ impl Apps {
                 .map(|()| Handled::Gone);
         };
         let has_failed = ending.is_err();
-        stored.event.flow.may_repeat_last =
-            matches!(ending, Err(AppError::Failed(_) | AppError::Refused { .. }));
+        stored.event.flow.may_repeat_last = call.may_repeat_after(&ending);
         let failure = |error: AppError| {
             let status = if let AppError::Refused { status, .. } = error { status } else { 500 };
             Object::new().with("error", &error.to_string()).with("status", &status).end()
@@ -309,7 +311,7 @@ impl Apps {
             ending.map(|replies| array(replies.iter().map(|it| Object::new().value(Some(it)).end())));
         let reply = replies.map_or_else(failure, |replies| Object::new().raw("replies", &replies).end());
         stored.event.flow.awaits = None;
-        stored.event.flow.steps.push(Step { name, time: self.now(), response: reply, has_failed });
+        stored.event.flow.steps.push(Step { name: call.step, time: self.now(), response: reply, has_failed });
         if let (Err(error), Some(step)) = (check_size(&stored.event), stored.event.flow.steps.last_mut()) {
             step.response = failure(error);
         }

@@ -270,8 +270,10 @@ fn is_stop(response: &[u8]) -> bool {
         && serde_json::from_slice(response).is_ok_and(|it: Stop| it.stop)
 }
 
-fn shortened(text: &str) -> &str {
-    &text[..text.floor_char_boundary(LINE_BYTES_MAX)]
+/// Truncates a long text. The ellipsis lets the peer mask a secret that was cut in two.
+fn shortened(text: &str) -> String {
+    let kept = &text[..text.floor_char_boundary(LINE_BYTES_MAX)];
+    format!("{kept}{}", if kept.len() < text.len() { "…" } else { "" })
 }
 
 fn processor_micros() -> u64 {

@@ -113,11 +113,9 @@ impl Attempt<'_> {
     async fn index(&mut self, table: TableId, request: &QueryRequest) -> Result<Index, Stop> {
         let (apps, name) = (self.apps, &request.index);
         let find = || apps.state().schema.indexes(table).find(|it| it.0 == name).map(|it| it.1.clone());
-        if find().is_none() {
-            apps.refresh(self.scope.deadline).await?;
-        }
+        let found = apps.find_or_refresh(find, self.scope.deadline).await?;
         let table = &request.table;
-        find().ok_or_else(|| {
+        found.ok_or_else(|| {
             failed(format!(
                 "table {table} has no index {name:?}; add it with `skein table set {table} --index`"
             ))

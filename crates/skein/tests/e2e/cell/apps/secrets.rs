@@ -9,6 +9,7 @@ const CODE: &str = "
     export function size(_, db) { return db.secret('KEY').length }
     export function leak(_, db) { console.log({ key: db.secret('KEY') }); throw new Error(`bad ${db.secret('KEY')}`) }
     export async function quote(_, flow) { await flow.sleep(flow.secret('KEY')) }
+    export async function long(_, flow) { await flow.sleep('x'.repeat(1985) + flow.secret('KEY')) }
     export async function keep(_, flow) { await flow.step('read', () => flow.secret('KEY')) }";
 
 fn set(peer: &Peer, value: &str) {
@@ -26,6 +27,8 @@ fn a_secret_appears_in_no_log_error_step_or_backup() {
     upload(&peer, "shop", CODE);
     upload(&peer, "other", CODE);
     problem(&admin(&peer, "PUT", "/admin/apps/shop/secrets?name=KEY", "short"), 400, "bad-request");
+    let misplaced = run_with_input(&["app", "secret", "set", "shop", "KEY", SECRET], b"");
+    assert!(said(&misplaced).contains("standard input") && !said(&misplaced).contains(SECRET));
     set(&peer, SECRET);
     upload(&peer, "shop", &format!("{CODE};"));
     assert_eq!(ok(post(&peer, "/shop@size", json!(0))), SECRET.len());
@@ -34,6 +37,8 @@ fn a_secret_appears_in_no_log_error_step_or_backup() {
     problem_saying(&post(&peer, "/shop@leak", json!(0)), 500, "app-failed", "bad [secret]");
     problem_saying(&post(&peer, "/shop@keep", json!(0)), 500, "run-failed", "contains a secret");
     problem_saying(&post(&peer, "/shop@quote", json!(0)), 500, "app-failed", "[secret]");
+    // The error is truncated within the secret.
+    problem_saying(&post(&peer, "/shop@long", json!(0)), 500, "app-failed", "x[secret]…");
     peer.ask("POST", "/shop@leak", ASYNC, "0");
     within(|| peer.command(&["app", "events", "shop"]).contains("bad [secret]").then_some(()));
     for route in ["", "/log", "/dead", "/events", "/runs"] {

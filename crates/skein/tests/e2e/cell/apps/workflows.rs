@@ -177,3 +177,21 @@ fn retrying_all_dead_letters_repeats_only_what_cannot_have_been_compensated() {
     peer.command(&["app", "dead-letters", "a", "--retry", child.as_str().unwrap()]);
     becomes(&peer, "/t/child", json!(1));
 }
+
+#[test]
+fn a_call_that_a_workflow_has_rejected_is_not_repeated_by_a_retry() {
+    let ground = Ground::new();
+    let peer = solo(&ground, &["t"]);
+    let code = "
+        export function plain(key, db) { if (!db.get('t', 'up')) throw refuse(402, 'no'); db.put('t', key, 1) }
+        export async function workflow(key, flow) { await flow.transaction(db => plain(key, db)) }
+        export async function order(callee, flow) { await flow.call(callee, callee).catch(() => null.x) }";
+    upload(&peer, "a", code);
+    for callee in ["plain", "workflow"] {
+        assert_eq!(post(&peer, "/a@order", json!(callee)).status, 500);
+    }
+    peer.put("/t/up", "true");
+    peer.command(&["app", "dead-letters", "a", "--retry", "all"]);
+    within(|| (app(&peer, &["events", "a"]) == json!([])).then_some(()));
+    assert_eq!(["/t/plain", "/t/workflow"].map(|it| peer.get(it).status), [200, 404]);
+}

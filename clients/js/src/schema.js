@@ -180,8 +180,12 @@ export async function createIndex(router, table, index, pointer, options) {
   if (INDEX_KINDS.some((it) => `${it} ${index}` in found.settings)) {
     checkSettings(found, { [`${kind} ${index}`]: pointer });
   } else {
-    const settings = { [kind]: { [index]: pointer } };
-    await change(router, request("PATCH", found.name ?? table.name, settings), limit);
+    const call = request("PATCH", found.name ?? table.name, { [kind]: { [index]: pointer } });
+    const path = `${call.path}?keepIndexes`;
+    await change(router, { ...call, path }, limit).catch(async (error) => {
+      if (error?.kind !== "index-exists") throw error;
+      checkSettings(await inspect(router, found.id, limit), { [`${kind} ${index}`]: pointer });
+    });
   }
   await awaitIndex(router, found, index, limit);
 }

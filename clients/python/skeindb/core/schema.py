@@ -172,10 +172,11 @@ def create_index(
 ) -> Steps[None]:
     admin, settings = Admin(peers, deadline), _index(name, pointer, unique)
     found = yield from _describe(admin, table.name)
+    call = Call("PATCH", f"{_path(found.name)}?keepIndexes", "", _body(settings))
     if found.index_setting(name):
         _check_settings(found, settings)
-    else:
-        yield from admin.send(Call("PATCH", _path(found.name), "", _body(settings)))
+    elif (yield from admin.send(call, "index-exists")).status >= 300:
+        _check_settings((yield from _describe(admin, found.id)), settings)
     yield from _await_indexes(admin, found.id, settings)
 
 

@@ -7,6 +7,7 @@ use futures_util::future::BoxFuture;
 use skein_catalog::state::table_ids::TableIds;
 use skein_catalog::{CatalogError, Refusal};
 use skein_cell::{Admin, PutSchemaError, RequestError, ScanRequest, ScanWindow};
+use skein_model::index::Index;
 use skein_model::{Order, Pick, Schema, Slice, TableId, TableSettings, TxClock, is_table_name};
 use skein_server::http::problem::{Kind, Problem};
 use tokio::time::Instant;
@@ -23,6 +24,22 @@ pub struct TableSpec {
     pub settings: TableSettings,
     /// `Some(true)` requires that the table already exists, and `Some(false)` that it does not.
     pub exists: Option<bool>,
+    /// Whether to reject a change to the definition of an existing index.
+    pub keeps_indexes: bool,
+}
+
+impl TableSpec {
+    /// The name of an existing index that the settings would redefine or remove.
+    fn changed_index<'a>(&self, schema: &'a Schema, table: TableId) -> Option<&'a str> {
+        let is_changed = |(name, index): &(&str, &Index)| {
+            [("index", false), ("unique", true)].into_iter().any(|(kind, is_unique)| {
+                self.settings.get(&format!("{kind} {name}")).is_some_and(|pointer| {
+                    is_unique != index.is_unique || pointer.as_ref() != Some(&index.pointer)
+                })
+            })
+        };
+        schema.indexes(table).find(is_changed).map(|(name, _)| name)
+    }
 }
 
 /// The result of [`Tables::put_table`].
@@ -78,6 +95,11 @@ impl Tables {
                     (Some(table), _) => {
                         if spec.id.is_some_and(|id| id != table.id) {
                             return Err(TableError::Exists { name: name.to_owned(), id: table.id });
+                        }
+                        if spec.keeps_indexes
+                            && let Some(index) = spec.changed_index(schema, table.id)
+                        {
+                            return Err(TableError::IndexExists { name: index.to_owned() });
                         }
                         (table.id, schema.with_settings(name, &spec.settings))
                     }
@@ -200,6 +222,12 @@ pub enum TableError {
         /// The ID of the existing table.
         id: TableId,
     },
+    /// The request may not redefine an index.
+    #[error("index {name} already exists, with a different definition")]
+    IndexExists {
+        /// The index name.
+        name: String,
+    },
     /// The table does not exist.
     #[error("the schema has no table {name:?}")]
     Missing {
@@ -254,6 +282,7 @@ impl From<TableError> for Box<Problem> {
             | TableError::IdTaken { .. }
             | TableError::NoId
             | TableError::IdInUse { .. } => Problem::new(Kind::TableExists, said),
+            TableError::IndexExists { .. } => Problem::new(Kind::IndexExists, said),
             TableError::Missing { .. } => Problem::new(Kind::TableNotFound, said),
             TableError::Overtaken { .. } => Problem::new(Kind::TableNotFound, format!("{error}.")),
             TableError::Rows(error) => error.into(),

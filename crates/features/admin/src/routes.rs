@@ -42,6 +42,8 @@ const NOW: Parameter =
     Parameter::query("now", "Also delete the history and free the disk space. This flag needs no value.");
 const COUNT: Parameter =
     Parameter::query("count", "Also count the rows of large tables. This flag needs no value.");
+const KEEP_INDEXES: Parameter =
+    Parameter::query("keepIndexes", "Do not redefine or remove an existing index. This flag needs no value.");
 const AS: Parameter = Parameter::query("as", "A new name for the table.");
 const JOBS_HOST: Parameter = Parameter::query("host", "Restrict the request to this peer.");
 const OF: Parameter = Parameter::query("of", "The names of categories or series, separated by commas.");
@@ -164,10 +166,10 @@ pub(crate) fn routes() -> Vec<Route> {
         .parameters(&[TABLE, COUNT])
         .label("table"),
         Route::new(ADMIN, &[Put, Patch], &["/admin/tables/{table}"], SCHEMA, |r| {
-            Box::pin(table::put(r.view, r.verb == Patch, r.name, r.headers, r.body))
+            Box::pin(table::put(r.view, r.verb == Patch, r.name, r.query, r.headers, r.body))
         })
         .summary("Create a table, or change its settings.")
-        .parameters(&[TABLE, IF_MATCH, IF_ABSENT])
+        .parameters(&[TABLE, KEEP_INDEXES, IF_MATCH, IF_ABSENT])
         .body(JSON, "Table")
         .responses(&[
             (200, "The table already existed, and now has the requested settings."),

@@ -83,7 +83,7 @@ fn spec(body: &[u8]) -> HttpResult<TableSpec> {
     };
     let id = settings.remove("id").flatten().map(id).transpose()?;
     let name = settings.remove("name").flatten();
-    Ok(TableSpec { id, name, settings, exists: None })
+    Ok(TableSpec { id, name, settings, ..TableSpec::default() })
 }
 
 /// Creates the table, or changes its settings if it exists. With `must_exist` (used by PATCH),
@@ -92,9 +92,11 @@ pub(crate) async fn put(
     view: &View<'_>,
     must_exist: bool,
     table: &str,
+    query: Option<&str>,
     headers: &RequestHeaders<'_>,
     body: &mut RequestBody,
 ) -> HttpResult {
+    let keeps_indexes = flag("keepIndexes", parameter(query, "keepIndexes"))?;
     let name = name(table)?;
     let limit = BodyLimit { what: "The body", bytes_max: BODY_BYTES_MAX };
     let spec = spec(&read_body(view.config(), body, limit, headers.expects_continue).await?)?;
@@ -109,11 +111,10 @@ pub(crate) async fn put(
         }
     };
     let shown = spec.name.clone().unwrap_or_else(|| name.clone());
-    let TablePut { id, created } = changing_schema(
-        view,
-        Tables(view.cell()?.admin()).put_table(&name, &TableSpec { exists, ..spec }, view.deadline()),
-    )
-    .await??;
+    let spec = TableSpec { exists, keeps_indexes, ..spec };
+    let TablePut { id, created } =
+        changing_schema(view, Tables(view.cell()?.admin()).put_table(&name, &spec, view.deadline()))
+            .await??;
     let text = serde_json::json!({ "id": id.to_string(), "name": shown, "created": created });
     let mut response: Response<Body> = whole(JSON, format!("{text}\n"));
     if created {

@@ -4,10 +4,10 @@
 //! may belong to an unrelated server, so the token is sent only after both ports have been found to
 //! lead to the same process.
 
-use crate::answer::{HttpResponse, Verdict};
 use crate::client::{Client, Inner};
 use crate::error::Error;
 use crate::pool::{Call, Fault};
+use crate::response::{HttpResponse, Verdict};
 use crate::routed_request::{BACKOFF, RowScope, back_off, error_of};
 use http::Method;
 use skein_model::ports::PortRole;

@@ -1,10 +1,10 @@
 //! App calls. All attempts share a transaction ID, so the handler takes effect once, and a retry
 //! waits for the run that an earlier attempt started.
 
-use crate::answer::HttpResponse;
 use crate::client::Client;
 use crate::error::Error;
 use crate::pool::Call;
+use crate::response::HttpResponse;
 use crate::routed_request::{RoutedRequest, RowScope, error_of};
 use crate::rows::{check_key, check_value, content_type, encode, media_type};
 use bytes::Bytes;

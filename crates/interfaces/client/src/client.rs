@@ -1,12 +1,12 @@
 //! The `Client` type and topology discovery.
 
-use crate::answer::HttpResponse;
 use crate::cache::Cache;
 use crate::config::{Config, TIME_MAX};
 use crate::copies::Copies;
 use crate::error::Error;
 use crate::group::cell_context::CellContext;
 use crate::pool::{Call, Fault, Pool};
+use crate::response::HttpResponse;
 use crate::routed_request::RowScope;
 use crate::socket::Connector;
 use crate::topology::Topology;

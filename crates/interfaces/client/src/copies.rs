@@ -1,7 +1,7 @@
 //! Write concern: writes that wait for acknowledgements from other cells in a replication group.
 
-use crate::answer::HttpResponse;
 use crate::error::Error;
+use crate::response::HttpResponse;
 use std::collections::BTreeMap;
 use std::time::Duration;
 

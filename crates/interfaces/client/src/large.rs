@@ -1,10 +1,10 @@
 //! Resumable streaming uploads and downloads for values of any size. If a peer fails, the transfer
 //! resumes on another peer.
 
-use crate::answer::HttpResponse;
 use crate::client::{Client, draw_tx_id};
 use crate::error::Error;
 use crate::pool::Call;
+use crate::response::HttpResponse;
 use crate::routed_request::{RoutedRequest, error_of};
 use crate::rows::{Table, Written, media_type, unusable, written};
 use bytes::Bytes;

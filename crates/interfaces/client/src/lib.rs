@@ -39,7 +39,6 @@
 #![forbid(unsafe_code)]
 
 mod admin;
-mod answer;
 mod apps;
 mod batch;
 mod cache;
@@ -52,6 +51,7 @@ mod large;
 mod lock;
 mod pool;
 mod query;
+mod response;
 mod routed_request;
 mod rows;
 mod scan;

@@ -5,9 +5,9 @@
 //! Each new connection first requests the peer's cell ID. The address may have been reassigned to
 //! another cell, and rows must not be written to the wrong database.
 
-use crate::answer::HttpResponse;
 use crate::config::Token;
 use crate::error::Refused;
+use crate::response::HttpResponse;
 use crate::shared::{RESPONSE_BYTES_MAX, SharedConnection, asking, connect};
 use crate::socket::Connector;
 use crate::topology::Topology;

@@ -9,10 +9,10 @@
 //! concerns only the current attempt, such as an overload error, implies nothing about the earlier
 //! attempt.
 
-use crate::answer::{HttpResponse, Verdict};
 use crate::client::{Inner, draw_tx_id, jitter};
 use crate::error::{Error, Refused};
 use crate::pool::{Call, Fault};
+use crate::response::{HttpResponse, Verdict};
 use crate::rows::{Written, written};
 use crate::topology::Topology;
 use bytes::Bytes;

@@ -1,11 +1,11 @@
 //! Single-row reads and writes, and transaction status queries.
 
-use crate::answer::HttpResponse;
 use crate::batch::Batch;
 use crate::client::{Client, Inner};
 use crate::copies::CopyReport;
 use crate::error::Error;
 use crate::pool::Call;
+use crate::response::HttpResponse;
 use crate::routed_request::{RoutedRequest, RowScope, error_of};
 use crate::scan;
 use bytes::Bytes;

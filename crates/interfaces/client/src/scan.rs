@@ -1,10 +1,10 @@
 //! Scans: a table snapshot, streamed in parallel slices. After a connection failure, each slice
 //! resumes from its last row.
 
-use crate::answer::{HttpResponse, Verdict};
 use crate::client::{Client, Inner, jitter};
 use crate::error::Error;
 use crate::pool::{Call, Fault};
+use crate::response::{HttpResponse, Verdict};
 use crate::routed_request::{RoutedRequest, RowScope, check_path, error_of};
 use crate::rows::{Table, check_key, encode};
 use base64::Engine as _;

@@ -190,13 +190,17 @@ impl Client {
     /// [`Error::IndexNotReady`] if the deadline passes, or if duplicates block a unique index.
     pub async fn create_index(&self, table: &Table, index: Index) -> Result<(), Error> {
         let mut admin = Admin::new(self);
-        let found = describe(&mut admin, table.name()).await?;
-        if found.index_kind(&index.name).is_some() {
-            found.check_index(&index)?;
-        } else {
+        let mut found = describe(&mut admin, table.name()).await?;
+        if found.index_kind(&index.name).is_none() {
             let settings = json!({ index.kind: { &index.name: index.pointer } });
-            admin.send(&change(Method::PATCH, found.name(), &settings)?, None).await?;
+            let mut call = change(Method::PATCH, found.name(), &settings)?;
+            call.path += "?keepIndexes";
+            if admin.send(&call, Some("index-exists")).await?.is_some() {
+                return await_index(&mut admin, &found.id, &index.name).await;
+            }
+            found = describe(&mut admin, &found.id).await?;
         }
+        found.check_index(&index)?;
         await_index(&mut admin, &found.id, &index.name).await
     }
 

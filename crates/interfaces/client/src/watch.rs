@@ -1,10 +1,10 @@
 //! Watches: a change feed (change data capture) for a table. After a connection failure, a watch
 //! resumes where it left off, on any peer.
 
-use crate::answer::{HttpResponse, Verdict};
 use crate::client::{Client, Inner, jitter};
 use crate::error::Error;
 use crate::pool::Call;
+use crate::response::{HttpResponse, Verdict};
 use crate::routed_request::{RowScope, error_of};
 use crate::rows::{Table, check_key, encode};
 use crate::scan::{ScannedRow, parse};

@@ -3,10 +3,10 @@
 
 use super::Cells;
 use super::recent::PastWrite;
-use crate::answer::HttpResponse;
 use crate::client::Client;
 use crate::error::{Error, Refused};
 use crate::pool::Call;
+use crate::response::HttpResponse;
 use crate::routed_request::{RoutedRequest, RowScope};
 use crate::rows::{Table, Written};
 use bytes::Bytes;

@@ -64,6 +64,7 @@ kinds! {
     ChangeRefused = CONFLICT, "change-refused", "The change cannot be applied to the value";
     Duplicate = CONFLICT, "duplicate", "Duplicate value for a unique index";
     UploadOffset = CONFLICT, "upload-offset", "The upload offset does not match";
+    IndexExists = CONFLICT, "index-exists", "The index has a different definition";
     TableExists = CONFLICT, "table-exists", "The table name or ID is already in use";
     TransactionAborted = CONFLICT, "transaction-aborted", "The transaction was aborted";
     MissingTables = CONFLICT, "missing-tables", "Tables that contain rows are missing from the schema";

@@ -73,6 +73,11 @@ fn tables_and_indexes_are_created_and_dropped_but_never_altered() {
         for _ in 0..2 {
             client.create_index(&users, Index::new("city", "/city")).await.unwrap();
         }
+        // Of two concurrent definitions, exactly one takes effect.
+        let [a, b] = ["/a", "/b"].map(|pointer| client.create_index(&users, Index::new("raced", pointer)));
+        let (a, b) = tokio::join!(a, b);
+        assert_ne!(a.is_ok(), b.is_ok());
+        fails!(std::future::ready(a.and(b)), Error::SchemaMismatch { .. });
         let mut rows = client.query(&users, Query::by("city").is("Oslo")).await.unwrap();
         assert_eq!(rows.next().await.unwrap().unwrap().value, Some(user("a")));
 

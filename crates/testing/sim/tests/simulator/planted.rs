@@ -8,6 +8,8 @@ use std::process::Command;
 /// returns whether the bug was caught.
 fn search(bug: Bug, flags: &[&str]) -> bool {
     let what = match bug {
+        // Only this simulation rolls a cell's disks back while the cell is in a group.
+        Bug::UnnoticedRollback => "procedures",
         _ if bug.is_in_groups() => "groups",
         _ if bug.is_in_apps() => "apps",
         _ if bug.is_in_data() => "data",

@@ -5,14 +5,14 @@ import { compareKeys } from "./format.js";
 import * as json from "./json.js";
 
 const STRING = String.raw`"(?:[^"\\]|\\.)*"`;
-const NAME = String.raw`(?:${STRING}|[^\s".=!<>~]+)`;
+const NAME = String.raw`(?:${STRING}|[^\s".=!<>~()[\]/]+)`;
 const CONDITION = new RegExp(
   String.raw`^(\.|${NAME}(?:\.${NAME})*)\s*(!=|<=|>=|[=<>~])\s*(${STRING}|[^\s"'=<>~[{][^\s"]*)(?:\s+and\s+|$)`,
   "i",
 );
 const NUMBER = /^(-?)(\d+)\.?(\d*)(?:e(.+))?$/i;
-/** Unquoted operands that are unlikely to be meant as strings, such as `.5`, `1,000` and `1&&b=2`. */
-const AMBIGUOUS = /^-?(\.\d+|\d+\.|\d+,[\d,.]*)$|^[^"]*(&&|\|\|)/;
+/** Unquoted operands that are unlikely to be meant as strings, such as `.5`, `+5`, `1;` and `1&&b=2`. */
+const AMBIGUOUS = /^-?(\.\d+|\d+\.|\d+,[\d,.]*)$|^\+\d|^[^"]*(&&|\|\||=|[;)]$)/;
 
 /** Normalises a JSON number to sign × 0.digits × 10^exponent.
  * @param {string} text */
@@ -61,7 +61,8 @@ export function compile(filter) {
   const conditions = [];
   for (let rest = filter.trim(); rest;) {
     const [all, field, operator, operand] = rest.match(CONDITION) ?? [];
-    if (!all || AMBIGUOUS.test(operand) || all.match(new RegExp(STRING, "g"))?.some(json.fault)) {
+    const isAmbiguous = all && (field.startsWith("$.") || AMBIGUOUS.test(operand));
+    if (!all || isAmbiguous || all.match(new RegExp(STRING, "g"))?.some(json.fault)) {
       throw new SyntaxError(
         `Cannot parse \`${rest}\`. Write conditions such as \`size >= 7 and address.city = "New York"\`. ` +
           "The operators are =, !=, <, <=, >, >= and ~ (contains).",

@@ -80,7 +80,8 @@ test("a filter addresses the elements of arrays by position", () => {
 });
 
 test("a filter does not mistake a malformed number or conjunction for a string", () => {
-  for (const filter of ["n > .5", "n != 5.", "n < 1,000", "a=1&&b=2", "a=1||a=2"])
+  const operands = ["n > .5", "n != 5.", "n < 1,000", "n > +5", "a != 1;", "a=1&&b=2", "a=1||a=2", "a=1,b=2"];
+  for (const filter of [...operands, "/a/b = 1", "a[0] = 1", "$.a = 1", "(a = 1 and b = 2)"])
     assert.throws(() => compile(filter), /Cannot parse/, filter);
   for (const text of ["0150", "2026-01-31", "10.0.0.1"]) assert.ok(compile(`. = ${text}`)(`"${text}"`), text);
   assert.ok(compile('. = "a&&b"')('"a&&b"'));

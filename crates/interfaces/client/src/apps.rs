@@ -20,8 +20,8 @@ pub struct CallOptions {
     /// A key in the app's table. Calls with the same key run one at a time.
     pub key: Option<Bytes>,
     /// The transaction ID, which the client generates by default. For nine days, a call with the
-    /// same ID and key returns the original reply. If a repeated call does not reach the app, for
-    /// example for lack of a permission, its [`Error::Refused`] says nothing about the original.
+    /// same ID and key returns the original reply. If a repeated call ends with [`Error::Refused`]
+    /// or an `app-failed` error, that attempt wrote nothing, but the original may still commit.
     pub id: Option<TxId>,
 }
 
@@ -37,10 +37,10 @@ impl AppReply {
     ///
     /// # Errors
     ///
-    /// [`Error::Decode`] if the reply is not a `T`. The call has taken effect nevertheless.
+    /// [`Error::ReplyDecode`] if the reply is not a `T`. The call has taken effect nevertheless.
     pub fn json<T: DeserializeOwned>(&self) -> Result<T, Error> {
         let bytes = self.value.as_ref().map_or(&b"null"[..], |value| &value.bytes);
-        serde_json::from_slice(bytes).map_err(|why| Error::Decode { why: why.to_string() })
+        serde_json::from_slice(bytes).map_err(|why| Error::ReplyDecode { why: why.to_string() })
     }
 }
 

@@ -185,6 +185,12 @@ pub enum Error {
         /// The parser's message.
         why: String,
     },
+    /// An app's reply cannot be decoded as the requested type. The call has taken effect.
+    #[error("the call has taken effect, but its reply cannot be decoded from JSON: {why}")]
+    ReplyDecode {
+        /// The parser's message.
+        why: String,
+    },
 }
 
 fn place(cell: &Option<String>) -> String {
@@ -195,9 +201,10 @@ impl Error {
     /// Whether a write that failed with this error may have been applied.
     pub fn certainty(&self) -> WriteCertainty {
         match self {
-            Error::Unknown { .. } | Error::SchemaUnknown { .. } | Error::IndexNotReady { .. } => {
-                WriteCertainty::Unknown
-            }
+            Error::Unknown { .. }
+            | Error::SchemaUnknown { .. }
+            | Error::IndexNotReady { .. }
+            | Error::ReplyDecode { .. } => WriteCertainty::Unknown,
             Error::AppFailed(failure) if failure.kind == "run-failed" => WriteCertainty::Unknown,
             Error::Invalid { .. }
             | Error::Unavailable { .. }

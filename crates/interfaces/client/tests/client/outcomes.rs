@@ -87,6 +87,13 @@ async fn only_the_result_of_the_run_settles_a_lost_call() {
 }
 
 #[tokio::test]
+async fn a_reply_of_the_wrong_type_is_not_reported_as_a_call_without_effect() {
+    let (client, _peer) = scripted(vec![Reply::ok("3")]).await;
+    let error = client.call("a", "h", json(&1).unwrap()).await.unwrap().json::<String>().unwrap_err();
+    assert_eq!(error.certainty(), WriteCertainty::Unknown, "{error}");
+}
+
+#[tokio::test]
 async fn an_oversized_reply_is_not_reported_as_a_rejection() {
     let reply = Reply::ok(&"x".repeat(17 << 20)).header("accept-ranges", "bytes");
     let (client, _peer) = scripted(vec![reply]).await;

@@ -59,14 +59,18 @@ _in_step = contextvars.ContextVar("skein_app.in_step", default=False)
 
 
 class Refused(Exception):
-    """Raise this to reject a call without writing. The caller gets the 4xx status and detail."""
+    """Raise this to reject a call without writing. The caller gets the 4xx status and detail.
 
-    def __init__(self, status: int, detail: str = "") -> None:
+    If a step has violated a unique index, `index` is its name.
+    """
+
+    def __init__(self, status: int, detail: str = "", index: str | None = None) -> None:
         if not 400 <= status <= 499:
             raise _Misuse(f"Refused requires a status from 400 to 499, not {status}")
         super().__init__(detail)
         self.status = status
         self.detail = detail
+        self.index = index
 
 
 class Error(Exception):
@@ -330,6 +334,8 @@ class _Attempt:
         self._lists = {name: items for name, items in self._lists.items() if name == "log"}
         if isinstance(error, Refused):
             self.outcome = {"refuse": error.status, "detail": str(error.detail)}
+            if error.index is not None:
+                self.outcome["index"] = error.index
             return
         _log.error("A handler has failed", exc_info=error)
         frames = [it for it in traceback.extract_tb(error.__traceback__) if it.filename != __file__]
@@ -562,7 +568,9 @@ class Flow:
             response = self._attempt.ask("step", name, retry=retry or None)
             if "error" in response:
                 detail, status = response["error"], response.get("status")
-                raise Refused(status, detail) if status else StepFailed(detail, name)
+                if status:
+                    raise Refused(status, detail, response.get("index"))
+                raise StepFailed(detail, name)
             if response.get("done"):
                 return _unpack(response)
             outside = _in_step.set(True)

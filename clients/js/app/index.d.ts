@@ -8,7 +8,7 @@ export type Key = string | number | bigint | Uint8Array;
 export type Duration = string;
 /** A binary value, with its media type. */
 export type Bytes = Uint8Array & { contentType?: string };
-export type IndexValue = string | number | boolean;
+export type IndexValue = string | number | boolean | Date;
 
 /** A row from a scan or a query. For keys that are not UTF-8, add `Uint8Array` to K. */
 export interface Row<T = unknown, K = string> {

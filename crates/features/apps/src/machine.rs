@@ -2,6 +2,8 @@
 
 mod fetch;
 
+use crate::rules::error::AppError;
+use crate::rules::protocol::clipped;
 use crate::{Fetch, FetchError, Fetched, Platform, REPORT_BYTES_MAX, ToWorker, Worker, WorkerError};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
@@ -62,14 +64,15 @@ impl Platform for Machine {
         app: &'a str,
         code: Bytes,
         limits: AppLimits,
-    ) -> BoxFuture<'a, Result<(Box<dyn Worker>, Bytes), String>> {
+    ) -> BoxFuture<'a, Result<(Box<dyn Worker>, Bytes), AppError>> {
         #[derive(serde::Deserialize)]
         struct Refusal {
             error: String,
         }
         Box::pin(async move {
+            let started = self.start(limits.memory_bytes);
             let mut process =
-                self.start(limits.memory_bytes).map_err(|why| format!("cannot start a worker: {why}"))?;
+                started.map_err(|why| AppError::Failed(format!("cannot start a worker: {why}")))?;
             let settings = serde_json::json!({ "name": app, "memoryBytes": limits.memory_bytes, "cpuMillis": limits.cpu_millis });
             let loading = async {
                 // Ignore send errors: a worker that cannot start stops reading, but still sends the
@@ -80,15 +83,20 @@ impl Platform for Machine {
             let manifest = match timeout(LOADS_WITHIN, loading).await {
                 Ok(Ok(manifest)) => manifest,
                 Ok(Err(error)) => {
-                    return Err(format!(
-                        "the worker exited while loading the code: {}",
-                        process.cause(error).await
-                    ));
+                    let cause = process.cause(error).await;
+                    return Err(AppError::Invalid(format!(
+                        "the worker exited while loading the code: {cause}"
+                    )));
                 }
-                Err(_) => return Err(format!("the code did not load within {LOADS_WITHIN:?}")),
+                // The worker itself rejects code that needs too much CPU time to load.
+                Err(_) => {
+                    return Err(AppError::TimedOut(format!(
+                        "a worker did not start within {LOADS_WITHIN:?}; retry when the machine is less busy"
+                    )));
+                }
             };
             match serde_json::from_slice::<Refusal>(&manifest) {
-                Ok(Refusal { error }) => Err(error.chars().take(2000).collect()),
+                Ok(Refusal { error }) => Err(AppError::Invalid(clipped(error))),
                 Err(_) => Ok((Box::new(process) as Box<dyn Worker>, manifest)),
             }
         })

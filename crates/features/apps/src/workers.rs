@@ -7,6 +7,7 @@ pub(crate) use external::PendingAttempts;
 pub use external::{CallId, Reported};
 pub(crate) use pool::{Lease, Pool, UsualReads, Waiter, WorkerKind};
 
+use crate::rules::error::AppError;
 use crate::rules::protocol::{Fetch, FetchError, Fetched, ToWorker};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
@@ -34,13 +35,16 @@ pub enum WorkerError {
 /// The operating system services that apps need: processes and connections.
 pub trait Platform: Send + Sync + 'static {
     /// Starts a built-in worker that loads the code. Returns the worker and the code's manifest.
-    /// The error message is intended for the code's author.
+    ///
+    /// # Errors
+    ///
+    /// [`AppError::Invalid`] if the code is at fault, with a message for its author.
     fn launch<'a>(
         &'a self,
         app: &'a str,
         code: Bytes,
         limits: AppLimits,
-    ) -> BoxFuture<'a, Result<Launched, String>>;
+    ) -> BoxFuture<'a, Result<Launched, AppError>>;
 
     /// Whether an app that already has this many built-in workers may start another.
     fn has_room(&self, workers: usize, limits: AppLimits) -> bool;

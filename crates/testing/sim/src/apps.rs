@@ -187,8 +187,8 @@ impl Platform for NoProcesses {
         _: &'a str,
         _: Bytes,
         _: AppLimits,
-    ) -> BoxFuture<'a, Result<(Box<dyn Worker>, Bytes), String>> {
-        Box::pin(ready(Err("the simulator starts no processes".to_owned())))
+    ) -> BoxFuture<'a, Result<(Box<dyn Worker>, Bytes), AppError>> {
+        Box::pin(ready(Err(AppError::Failed("the simulator starts no processes".to_owned()))))
     }
 
     fn has_room(&self, _: usize, _: AppLimits) -> bool {

@@ -112,6 +112,12 @@ impl Object {
         }
     }
 
+    /// Adds the status of a rejection, and the index that it names.
+    pub(crate) fn rejection(self, error: &AppError) -> Object {
+        let AppError::Refused { status, index, .. } = error else { return self };
+        index.iter().fold(self.with("status", status), |it, index| it.with("index", index))
+    }
+
     pub(crate) fn end(mut self) -> Bytes {
         self.0.push(b'}');
         self.0.into()
@@ -155,6 +161,7 @@ pub(crate) struct Report {
     reply: Option<Box<RawValue>>,
     refuse: Option<u16>,
     detail: Option<String>,
+    index: Option<String>,
     error: Option<String>,
     /// Whether the error is a programming mistake.
     pub(crate) bug: bool,
@@ -303,7 +310,7 @@ impl Report {
 
     /// The texts that may end up in a log.
     pub(crate) fn messages(&mut self) -> impl Iterator<Item = &mut String> {
-        self.log.iter_mut().chain(&mut self.error).chain(&mut self.detail)
+        self.log.iter_mut().chain(&mut self.error).chain(&mut self.detail).chain(&mut self.index)
     }
 
     /// Takes the request or the result out of the report.
@@ -315,8 +322,8 @@ impl Report {
             .or(self.sleep.take().map(FlowQuestion::Sleep))
             .or(self.call.take().map(FlowQuestion::Call))
             .or(self.finish.then_some(FlowQuestion::Finish));
-        let detail = self.detail.take();
-        let refusal = |status| AppError::refused(status, clipped(detail.unwrap_or_default()));
+        let (detail, index) = (self.detail.take().unwrap_or_default(), self.index.take().map(clipped));
+        let refusal = |status| AppError::Refused { status, detail: clipped(detail), index };
         let error = self.refuse.map(refusal).or(self.error.take().map(|why| AppError::Failed(clipped(why))));
         (self.get.take().map(Request::Get))
             .or(self.scan.take().map(Request::Scan))

@@ -4,33 +4,37 @@
 use skein_model::apps::Secret;
 
 const MASK: &str = "[secret]";
-/// The shortest beginning of a secret that is masked where a text was truncated.
-const PREFIX_BYTES_MIN: usize = 4;
+/// The shortest beginning of a secret that is masked where a text was truncated, and elsewhere.
+const TRUNCATED_BYTES_MIN: usize = 4;
+const PREFIX_BYTES_MIN: usize = 16;
 
-/// The forms in which a secret may occur: verbatim, in a JSON string, and quoted by an error.
-fn forms(secret: &Secret) -> [String; 3] {
+/// The forms in which a secret may occur: verbatim, in a JSON string, in JSON within a JSON string,
+/// and quoted by an error. Surrounding whitespace, such as a file's last line break, is optional.
+fn forms(secret: &&Secret) -> [String; 4] {
     let unquoted = |text: String| text[1..text.len() - 1].to_owned();
-    let text = secret.expose();
-    [text.to_owned(), unquoted(serde_json::Value::from(text).to_string()), unquoted(format!("{text:?}"))]
+    let escaped = |text: &str| unquoted(serde_json::Value::from(text).to_string());
+    let text = Some(secret.expose().trim()).filter(|it| Secret::BYTES_MIN <= it.len());
+    let text = text.unwrap_or(secret.expose());
+    [text.to_owned(), escaped(text), escaped(&escaped(text)), unquoted(format!("{text:?}"))]
 }
 
 /// Whether the text contains one of the secrets.
-pub(crate) fn contains_secret(text: &str, secrets: &[Secret]) -> bool {
+pub(crate) fn contains_secret(text: &str, secrets: &[&Secret]) -> bool {
     secrets.iter().flat_map(forms).any(|form| text.contains(&form))
 }
 
-/// Replaces each secret. The beginning of a secret is also replaced if `…` follows it, because
-/// workers and errors truncate long texts without knowing the secrets.
+/// Replaces each secret, and any long beginning of one, which a parser's error may quote. A short
+/// beginning is replaced if `…` follows it, because texts are truncated before they get here.
 pub(crate) fn redact(text: &mut String, secrets: &[&Secret]) {
     // Find all occurrences before replacing any, because secrets may overlap.
     let mut spans = Vec::new();
-    for form in secrets.iter().flat_map(|secret| forms(secret)) {
+    for form in secrets.iter().flat_map(forms) {
         spans.extend(text.match_indices(&form).map(|(at, _)| at..at + form.len()));
-        let start = &form[..form.ceil_char_boundary(PREFIX_BYTES_MIN)];
+        let start = &form[..form.ceil_char_boundary(TRUNCATED_BYTES_MIN)];
         for (at, _) in text.match_indices(start) {
             let common = text[at..].bytes().zip(form.bytes()).take_while(|(a, b)| a == b).count();
             let end = text.floor_char_boundary(at + common);
-            spans.extend(text[end..].starts_with('…').then_some(at..end));
+            spans.extend((PREFIX_BYTES_MIN <= common || text[end..].starts_with('…')).then_some(at..end));
         }
     }
     if spans.is_empty() {
@@ -53,12 +57,16 @@ mod tests {
 
     #[test]
     fn overlapping_escaped_and_truncated_secrets_are_masked_completely() {
-        let secrets = ["password", "password-två", "two\n\"lines", "bell\u{7}tower"]
-            .map(|it| Secret::new(it.as_bytes()).unwrap());
+        let secrets =
+            ["password", "password-två", "two\n\"lines", "bell\u{7}tower", "sk_0123456789abcdef-x\n"]
+                .map(|it| Secret::new(it.as_bytes()).unwrap());
         for (text, expected, is_contained) in [
             ("password-två, ö password", "[secret], ö [secret]", true),
             (r#"{"key":"two\n\"lines"}"#, r#"{"key":"[secret]"}"#, true),
             (r"bell\u{7}tower", "[secret]", true),
+            (r#"two\\n\\\"lines"#, "[secret]", true),
+            ("sk_0123456789abcdef-x!", "[secret]!", true),
+            ("token 'sk_0123456789abcdef'", "token '[secret]'", false),
             ("pass word", "pass word", false),
             (r#""x passw…" is invalid"#, r#""x [secret]…" is invalid"#, false),
             ("password-tv…", "[secret]…", true),
@@ -66,7 +74,7 @@ mod tests {
         ] {
             let mut redacted = text.to_owned();
             redact(&mut redacted, &secrets.each_ref());
-            assert_eq!((&redacted[..], contains_secret(text, &secrets)), (expected, is_contained));
+            assert_eq!((&redacted[..], contains_secret(text, &secrets.each_ref())), (expected, is_contained));
         }
     }
 }

@@ -302,6 +302,13 @@ impl Event {
         ops
     }
 
+    /// The `Idempotency-Key` for a request of the running step. It depends on the step's name rather
+    /// than its position, because a dead letter may be retried with code that has additional steps.
+    pub(crate) fn idempotency_key(&self, step: &str, request: usize) -> String {
+        let earlier = self.flow.steps.iter().filter(|it| it.name == step).count();
+        format!("{:032x}-{earlier}-{request}", number_of(&[&self.seed().to_le_bytes(), step.as_bytes()]))
+    }
+
     pub(crate) fn seed(&self) -> u128 {
         number_of(&[&self.first.prefix(), &self.first.hash.to_le_bytes()])
     }
@@ -514,5 +521,19 @@ mod tests {
         let keys = [&[][..], &[1], &[1, 1], &[1, 1, 5], &[1, 2], &[1, 256], &[2]].map(|path| run.key(path));
         assert!(keys.is_sorted() && keys.iter().all(|key| row_hash(APP_RUNS, key) == 77));
         assert_eq!(RunId::parse(&run.to_string()), Some(run));
+    }
+
+    #[test]
+    fn an_idempotency_key_survives_the_insertion_of_other_steps() {
+        let key = |finished: &[&str], step| {
+            let mut event = Event::new(EventKey::default(), Input::Tick(None), None);
+            let (time, response, has_failed) = Default::default();
+            let blank = Step { name: String::new(), time, response, has_failed };
+            event.flow.steps.extend(finished.iter().map(|it| Step { name: it.to_string(), ..blank.clone() }));
+            event.idempotency_key(step, 1)
+        };
+        assert_eq!(key(&[], "pay"), key(&["now"], "pay"));
+        assert_ne!(key(&[], "pay"), key(&[], "now"));
+        assert_ne!(key(&[], "pay"), key(&["pay"], "pay"));
     }
 }

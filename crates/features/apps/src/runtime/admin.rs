@@ -83,7 +83,7 @@ impl Apps {
                 Upload::Manifest(json) => (None, None, json.clone()),
                 Upload::Code(bytes) => {
                     let loaded = self.0.platform.launch(name, bytes.clone(), AppLimits::default()).await;
-                    let (worker, manifest) = loaded.map_err(AppError::Invalid)?;
+                    let (worker, manifest) = loaded?;
                     (
                         Some(Code { id: self.0.cell.random_u64(), digest: digest(&[bytes]) }),
                         Some(worker),

@@ -35,8 +35,6 @@ const SCAN_ROWS: usize = 1000;
 /// The size limit for prefetching. If a call reads a larger row, the next call's row is not
 /// prefetched, because that call may not need it.
 const AHEAD_BYTES_MAX: usize = 64 << 10;
-/// How far a built-in worker may overrun its CPU time limit before it is killed.
-const GRACE: Duration = Duration::from_secs(1);
 
 /// The reason that an attempt ended without a result.
 #[derive(Debug)]
@@ -360,7 +358,9 @@ impl<'a> Attempt<'a> {
                 std::mem::take(&mut report.log),
             );
             if let Request::End(Err(error)) = request {
-                self.cause = if report.bug { Cause::Bug } else { Cause::Exception };
+                // A built-in worker exits when the code has exceeded a limit.
+                let has_overrun = report.exit && self.scope.version.code.is_some();
+                self.cause = if report.bug || has_overrun { Cause::Bug } else { Cause::Exception };
                 return Err(error.into());
             }
             if let Err(stop) = self.take_effects(report).await {
@@ -391,17 +391,18 @@ impl<'a> Attempt<'a> {
     }
 
     async fn exchange(&mut self, message: ToWorker) -> Result<Report, Stop> {
-        let (limits, now) = (self.scope.version.manifest.limits, Instant::now());
-        let patience = match self.scope.version.code {
-            Some(_) => Duration::from_millis(limits.cpu_millis.into()) + GRACE,
-            None => Duration::from_secs(limits.worker_seconds.into()),
-        };
+        let (version, now) = (&self.scope.version, Instant::now());
+        // A built-in worker limits its own CPU time. On a busy machine, it may need much more
+        // wall-clock time than that, so only the attempt's deadline applies here.
+        let seconds = Some(version.manifest.limits.worker_seconds).filter(|_| version.code.is_none());
+        let patience = seconds.map(|it| Duration::from_secs(it.into()));
+        let patience = patience.filter(|it| now + *it <= self.scope.deadline);
         let (lease, deadline) = (self.lease.as_mut().ok_or(Stop::Again)?, self.scope.deadline);
         let late = || AppError::TimedOut("the handler timed out".to_owned()).into();
         if deadline <= now {
             return Err(late());
         }
-        let exchanged = timeout_at(deadline.min(now + patience), lease.exchange(message)).await;
+        let exchanged = timeout_at(patience.map_or(deadline, |it| now + it), lease.exchange(message)).await;
         if !matches!(exchanged, Ok(Ok(_))) {
             self.cause = Cause::Worker;
         }
@@ -409,10 +410,9 @@ impl<'a> Attempt<'a> {
             Ok(Ok(json)) => Report::parse(&json).map_err(failed),
             Ok(Err(WorkerError::Gone)) => Err(Stop::Again),
             Ok(Err(WorkerError::Died(why))) => Err(Stop::Died(format!("the worker exited: {why}"))),
-            Err(_) if deadline < now + patience => Err(late()),
-            Err(_) => {
-                Err(failed(format!("the worker did not respond within the app's limit of {patience:?}")))
-            }
+            Err(_) => Err(patience.map_or_else(late, |limit| {
+                failed(format!("the worker did not respond within {limit:?}, the app's workerSeconds"))
+            })),
         }
     }
 
@@ -429,10 +429,13 @@ impl<'a> Attempt<'a> {
         Ok(response)
     }
 
-    /// Masks the app's secrets.
+    /// The app's secrets, including any that were set after the attempt began and have been read.
+    fn known_secrets(&self) -> Vec<&Secret> {
+        self.scope.app.secrets.iter().filter_map(|(_, value)| value).chain(&self.secrets).collect()
+    }
+
     fn redact(&self, text: &mut String) {
-        let current = self.scope.app.secrets.iter().filter_map(|(_, value)| value);
-        redact(text, &current.chain(&self.secrets).collect::<Vec<_>>());
+        redact(text, &self.known_secrets());
     }
 
     /// Masks secrets in an error that may quote a handler's arguments.
@@ -443,9 +446,10 @@ impl<'a> Attempt<'a> {
         stop
     }
 
-    /// Rejects a step's name or result if it contains a secret that the workflow has read.
+    /// Rejects a step's name or result if it contains a secret, even one that an earlier step read.
     pub(super) fn check_storable(&self, bytes: &[u8]) -> Result<(), AppError> {
-        if !self.secrets.is_empty() && contains_secret(&String::from_utf8_lossy(bytes), &self.secrets) {
+        let secrets = self.known_secrets();
+        if !secrets.is_empty() && contains_secret(&String::from_utf8_lossy(bytes), &secrets) {
             let why = "the name or result of a step contains a secret, which would be stored and backed up; \
                        return only the fields that later steps need";
             return Err(AppError::Invalid(why.to_owned()));

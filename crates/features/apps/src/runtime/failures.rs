@@ -79,10 +79,7 @@ impl Apps {
 
 /// Records an error as the result of a step, so that the next replay throws it into the workflow.
 fn fail_step(event: &mut Event, step: &OpenStep, error: &AppError, time: TxClock) -> EventOutcome {
-    let mut response = Object::new().with("error", &clipped(error.to_string()));
-    if let AppError::Refused { status, index, .. } = error {
-        response = index.iter().fold(response.with("status", status), |it, index| it.with("index", index));
-    }
+    let response = Object::new().with("error", &clipped(error.to_string())).rejection(error);
     event.flow.steps.push(Step { name: step.name.clone(), time, response: response.end(), has_failed: true });
     let unpinned = event.flow.version.replace(step.version.clone());
     if let Err(error) = check_size(event) {

@@ -2,6 +2,7 @@
 //! workers.
 
 use super::{Apps, step_deadline};
+use crate::rules::error::AppError;
 use crate::workers::{Pool, WorkerKind};
 use bytes::Bytes;
 use skein_model::apps::{AppLimits, AppVersion, Code};
@@ -99,10 +100,10 @@ impl Apps {
                 Some((code, limits)) if pool.is_wanted() && has_room(limits) => {
                     let launched = self.launch(app, &pool, code, limits).await;
                     if let Err(why) = &launched {
-                        tracing::warn!(app, why, "cannot start a worker");
+                        tracing::warn!(app, %why, "cannot start a worker");
                         // A single failure is inconclusive, because the worker may have been killed
-                        // for an unrelated reason.
-                        if has_failed && pool.workers() == 0 {
+                        // for an unrelated reason. A timeout says nothing about the code.
+                        if has_failed && pool.workers() == 0 && !matches!(why, AppError::TimedOut(_)) {
                             pool.fail(&format!("no worker can be started: {why}"));
                         }
                         sleep(LAUNCH_PAUSE).await;
@@ -117,14 +118,20 @@ impl Apps {
         }
     }
 
-    async fn launch(&self, app: &str, pool: &Arc<Pool>, code: Code, limits: AppLimits) -> Result<(), String> {
+    async fn launch(
+        &self,
+        app: &str,
+        pool: &Arc<Pool>,
+        code: Code,
+        limits: AppLimits,
+    ) -> Result<(), AppError> {
         let Ok(read) = self.read(APP_CODE, code_key(&code), None, step_deadline()).await else {
             // The cohort that stores the code may be unavailable. Retry after a pause, and let
             // waiting calls time out at their own deadlines.
             sleep(LAUNCH_PAUSE).await;
             return Ok(());
         };
-        let code = read.value.ok_or("the app's code was deleted")?;
+        let code = read.value.ok_or_else(|| AppError::Failed("the app's code was deleted".to_owned()))?;
         pool.add(self.0.platform.launch(app, code.bytes, limits).await?.0, WorkerKind::BuiltIn);
         Ok(())
     }

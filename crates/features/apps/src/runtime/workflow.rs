@@ -252,7 +252,9 @@ impl Apps {
         if fetches.step != position.passed {
             *fetches = Fetches { step: position.passed, ..Fetches::default() };
         }
-        let Some(OpenStep { requests: number, .. }) = &mut position.open else { return Err(Stop::Again) };
+        let Some(OpenStep { name: step, requests: number, .. }) = &mut position.open else {
+            return Err(Stop::Again);
+        };
         *number += 1;
         let (body, mut headers, Item { url, method, .. }) = (item.value()?, item.headers()?, item);
         let method = method.unwrap_or_else(|| if body.is_some() { "POST" } else { "GET" }.to_owned());
@@ -275,8 +277,7 @@ impl Apps {
         }
         attempt.dismiss().await;
         if !headers.keys().any(|name| name.eq_ignore_ascii_case("idempotency-key")) {
-            headers
-                .insert("idempotency-key".into(), format!("{:032x}-{}-{number}", event.seed(), fetches.step));
+            headers.insert("idempotency-key".into(), event.idempotency_key(step, *number));
         }
         let allowed = attempt.scope.version.manifest.fetch.clone();
         let response = self.0.platform.fetch(Fetch { url, method, headers, body, allowed }).await;
@@ -304,8 +305,11 @@ impl Apps {
         let has_failed = ending.is_err();
         stored.event.flow.may_repeat_last = call.may_repeat_after(&ending);
         let failure = |error: AppError| {
-            let status = if let AppError::Refused { status, .. } = error { status } else { 500 };
-            Object::new().with("error", &error.to_string()).with("status", &status).end()
+            let response = Object::new().with("error", &error.to_string());
+            match error {
+                AppError::Refused { .. } => response.rejection(&error).end(),
+                _ => response.with("status", &500).end(),
+            }
         };
         let replies =
             ending.map(|replies| array(replies.iter().map(|it| Object::new().value(Some(it)).end())));

@@ -208,8 +208,9 @@ impl Host {
     }
 
     /// Rejects the call.
-    pub fn refuse(&self, status: u16, detail: &str) {
-        let members = format!(r#""refuse":{status},"detail":{}"#, json!(shortened(detail)));
+    pub fn refuse(&self, status: u16, detail: &str, index: Option<String>) {
+        let index = index.map(|it| format!(r#","index":{}"#, json!(shortened(&it)))).unwrap_or_default();
+        let members = format!(r#""refuse":{status},"detail":{}{index}"#, json!(shortened(detail)));
         self.end_badly(&mut self.outbox(), &members);
     }
 

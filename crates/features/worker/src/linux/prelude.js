@@ -14,8 +14,24 @@ let run // the running workflow
 let ahead = {} // responses that came with the call and are still valid
 const uncaught = new Map() // rejected promises without a handler, with their reasons and steps
 const bugs = new WeakSet() // errors for requests that the host found invalid
+let isEncodingRow = false
 
 // ---- Values and keys
+
+/** Formats a Date with six fractional digits, as the clients do, so that indexes agree. */
+function instant(date) {
+  return date.toISOString().replace("Z", "000Z")
+}
+
+/** Like `pack`, for a row's value. Other JSON keeps the standard form of a Date. */
+function packRow(value, contentType) {
+  isEncodingRow = true
+  try {
+    return pack(value, contentType)
+  } finally {
+    isEncodingRow = false
+  }
+}
 
 /** Encodes a value as JSON fields. */
 function pack(value, contentType) {
@@ -75,7 +91,8 @@ function unpack(message) {
 function quoted(what, text) {
   if (typeof text === "string") return stringify(text)
   if (Number.isFinite(text) || typeof text === "bigint") return `"${text}"`
-  throw new TypeError(`${what} must be a string or a number, not ${show(text)}`)
+  const found = text instanceof Date ? "a Date" : show(text)
+  throw new TypeError(`${what} must be a string or a number, not ${found}`)
 }
 
 function packKey(key) {
@@ -131,6 +148,7 @@ function succeeded(response, isBug) {
   if (response.error === undefined) return response
   const error = new Error(response.error)
   if (response.status !== undefined) error.status = response.status
+  if (response.index !== undefined) error.index = response.index
   if (isBug) bugs.add(error)
   throw error
 }
@@ -174,7 +192,7 @@ function write(op, table, key, value, options) {
   ahead.row = undefined
   checkOptions(options, "contentType", "expiresIn")
   const expiry = optional("expiresIn", options?.expiresIn?.toString())
-  native.add(WRITE, `{"op":"${op}",${row(table, key)},${pack(value, options?.contentType)}${expiry}}`)
+  native.add(WRITE, `{"op":"${op}",${row(table, key)},${packRow(value, options?.contentType)}${expiry}}`)
 }
 
 /** Scrambles 32 bits. */
@@ -243,7 +261,7 @@ class Db {
     let members = `"table":${quoted("a table", table)},"index":${quoted("an index", index)}`
     for (const name of ["is", "from", "to"]) {
       if (!(name in options)) continue
-      const value = options[name]
+      const value = options[name] instanceof Date ? instant(options[name]) : options[name]
       if (typeof value !== "string" && typeof value !== "boolean" && !Number.isFinite(value)) {
         throw new TypeError(`"${name}" must be a string, a number or a boolean, not ${show(value)}`)
       }
@@ -562,6 +580,10 @@ export function connect(functions) {
     }
     throw refusal(status, show(detail).toWellFormed())
   }
+  const { toJSON } = Date.prototype
+  Date.prototype.toJSON = function () {
+    return isEncodingRow ? instant(this) : toJSON.call(this)
+  }
   // Otherwise bytes within JSON would become an object with a field for each byte.
   Object.defineProperty(Uint8Array.prototype, "toJSON", {
     value() {
@@ -650,7 +672,7 @@ function throwUncaught(step) {
 export function isBug(error) {
   // Code that expects a successful response often throws a TypeError during an outage.
   if (run?.step?.fetchFailed) return false
-  const types = [TypeError, ReferenceError, RangeError, SyntaxError, DOMException]
+  const types = [TypeError, ReferenceError, RangeError, SyntaxError, URIError, DOMException]
   return bugs.has(error) || types.some(it => error instanceof it)
 }
 

@@ -62,7 +62,8 @@ struct Failure {
 }
 
 enum FailureKind {
-    Refused(u16),
+    /// The status, and the unique index that was violated.
+    Refused(u16, Option<String>),
     Thrown,
     /// A programming error, which a retry will not cure.
     Bug,
@@ -105,7 +106,7 @@ impl<'js> Script<'_, 'js> {
             match outcome {
                 Ok(members) => self.host.finish(&members),
                 Err(failure) => match failure.kind {
-                    FailureKind::Refused(status) => self.host.refuse(status, &failure.text),
+                    FailureKind::Refused(status, index) => self.host.refuse(status, &failure.text, index),
                     FailureKind::Bug => self.host.fail_with_bug(&self.format(&failure)),
                     FailureKind::Thrown | FailureKind::Fatal => self.host.fail(&self.format(&failure)),
                 },
@@ -235,7 +236,8 @@ impl<'js> Script<'_, 'js> {
         if self.property::<String>(&thrown, "name").is_some_and(|name| name == "Refusal")
             && let Some(status @ 400..500) = self.property(&thrown, "status")
         {
-            return (FailureKind::Refused(status), message.unwrap_or_default());
+            let index = self.property(&thrown, "index");
+            return (FailureKind::Refused(status, index), message.unwrap_or_default());
         }
         let bug = is_bug.and_then(|it| self.quietly(it.call((thrown.clone(),)))) == Some(true);
         // QuickJS does not count a `DOMException` as an error, but it has a stack.

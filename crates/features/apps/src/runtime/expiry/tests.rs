@@ -22,7 +22,7 @@ impl Platform for NoWorkers {
         _: &'a str,
         _: Bytes,
         _: AppLimits,
-    ) -> BoxFuture<'a, Result<(Box<dyn Worker>, Bytes), String>> {
+    ) -> BoxFuture<'a, Result<(Box<dyn Worker>, Bytes), crate::AppError>> {
         unreachable!("the test has no app")
     }
 

@@ -70,6 +70,21 @@ fn a_call_during_which_each_worker_crashes_fails_alone() {
 }
 
 #[test]
+fn time_that_a_worker_spends_waiting_for_a_cpu_does_not_fail_its_call() {
+    let ground = Ground::new();
+    let peer = solo(&ground, &[]);
+    upload(&peer, "a", "export const limits = { cpuMillis: 100 }; export function h() { return 1 }");
+    assert_eq!(ok(post(&peer, "/a@h", json!(0))), 1);
+    kill_workers(&peer, Signal::STOP);
+    std::thread::scope(|scope| {
+        let client = scope.spawn(|| post(&peer, "/a@h", json!(0)));
+        std::thread::sleep(Duration::from_millis(1500));
+        kill_workers(&peer, Signal::CONT);
+        assert_eq!(ok(client.join().unwrap()), 1);
+    });
+}
+
+#[test]
 fn a_worker_that_answers_wrongly_twice_or_never_fails_only_its_own_calls() {
     let ground = Ground::new();
     let peer = solo(&ground, &["t"]);

@@ -10,6 +10,7 @@ const CODE: &str = "
     export function leak(_, db) { console.log({ key: db.secret('KEY') }); throw new Error(`bad ${db.secret('KEY')}`) }
     export async function quote(_, flow) { await flow.sleep(flow.secret('KEY')) }
     export async function long(_, flow) { await flow.sleep('x'.repeat(1985) + flow.secret('KEY')) }
+    export async function echo(text, flow) { await flow.step('echo', () => text) }
     export async function keep(_, flow) { await flow.step('read', () => flow.secret('KEY')) }";
 
 fn set(peer: &Peer, value: &str) {
@@ -36,6 +37,7 @@ fn a_secret_appears_in_no_log_error_step_or_backup() {
 
     problem_saying(&post(&peer, "/shop@leak", json!(0)), 500, "app-failed", "bad [secret]");
     problem_saying(&post(&peer, "/shop@keep", json!(0)), 500, "run-failed", "contains a secret");
+    problem_saying(&post(&peer, "/shop@echo", json!(SECRET)), 500, "run-failed", "contains a secret");
     problem_saying(&post(&peer, "/shop@quote", json!(0)), 500, "app-failed", "[secret]");
     // The error is truncated within the secret.
     problem_saying(&post(&peer, "/shop@long", json!(0)), 500, "app-failed", "x[secret]…");

@@ -195,3 +195,35 @@ fn a_call_that_a_workflow_has_rejected_is_not_repeated_by_a_retry() {
     within(|| (app(&peer, &["events", "a"]) == json!([])).then_some(()));
     assert_eq!(["/t/plain", "/t/workflow"].map(|it| peer.get(it).status), [200, 404]);
 }
+
+#[test]
+fn a_violated_index_is_named_through_workflows_and_dates_have_the_form_of_the_clients() {
+    let ground = Ground::new();
+    let peer = solo(&ground, &[]);
+    peer.command(&["table", "create", "t", "--unique", "at"]);
+    within(|| (peer.get("/t?by=at&is=0").status == 200).then_some(()));
+    let code = "
+        export function book(key, db) { db.put('t', key, { at: new Date(5) }); return JSON.stringify(new Date(5)) }
+        export function find(_, db) { return db.query('t', 'at', { from: new Date(5), to: new Date(6) }) }
+        export async function uncaught(key, flow) { await flow.transaction(db => book(key, db)) }
+        export async function caught(key, flow) { return await flow.call('book', key).catch(it => it.index) }";
+    upload(&peer, "a", code);
+    assert_eq!(ok(post(&peer, "/a@book", json!("x"))), r#""1970-01-01T00:00:00.005Z""#);
+    let row = json!({ "key": "x", "value": { "at": "1970-01-01T00:00:00.005000Z" } });
+    assert_eq!(ok(post(&peer, "/a@find", json!(0))), json!([row]));
+    let rejection = post(&peer, "/a@uncaught", json!("y"));
+    assert!(rejection.status == 409 && rejection.text().contains(r#""index":"at""#), "{rejection:?}");
+    assert_eq!(ok(post(&peer, "/a@caught", json!("y"))), "at");
+}
+
+#[test]
+fn a_step_that_exceeds_its_cpu_time_starts_no_compensation() {
+    let ground = Ground::new();
+    let peer = solo(&ground, &[]);
+    let code = "export const limits = { cpuMillis: 100 }
+        export async function spin(_, flow) {
+          await flow.step('pay', () => { for (;;); }, { attempts: 1 }).catch(() => 'compensated')
+        }";
+    upload(&peer, "a", code);
+    problem_saying(&post(&peer, "/a@spin", json!(0)), 500, "app-failed", "CPU time");
+}

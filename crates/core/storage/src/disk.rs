@@ -23,7 +23,8 @@ pub trait Disk: Send + Sync + 'static {
     /// Opens an existing file for reading and writing.
     fn open(&self, name: &str) -> io::Result<Box<dyn DiskFile>>;
     /// Creates a new file of `bytes` bytes, all allocated and reading as zero. The file and its
-    /// name are durable on return; after a failure no file is left. Fails if the file exists.
+    /// name are durable on return; after a failure no file is left. Fails if the file exists. A
+    /// crash during the call may leave a shorter file.
     fn create(&self, name: &str, bytes: u64) -> io::Result<Box<dyn DiskFile>>;
     /// Like [`Disk::create`], but need not allocate the space, so a write may find the disk full.
     fn create_sparse(&self, name: &str, bytes: u64) -> io::Result<Box<dyn DiskFile>> {

@@ -57,7 +57,7 @@ pub(super) struct ControlFile {
 /// The result of reading the control file.
 pub(super) enum ControlRead {
     /// The control file is missing or contains only zeros, so no log was ever created in this
-    /// directory.
+    /// directory. The file may be too short, if a crash interrupted its creation.
     Nothing,
     Control {
         control: Control,
@@ -151,10 +151,11 @@ pub(super) fn read(disk: &dyn Disk) -> Result<ControlRead, LogError> {
     }
     let file = disk.open(CONTROL_NAME).map_err(LogError::io("open", path.clone()))?;
     let mut best: Option<(u64, Control)> = None;
-    let mut damaged = None;
+    let (mut damaged, mut is_blank) = (None, true);
     for offset in [0, SLOT_BYTES] {
         let mut slot = [0; USED_BYTES];
         let read = file.read_at(&mut slot, offset).map_err(LogError::io("read", path.clone()))?;
+        is_blank &= slot[..read].iter().all(|byte| *byte == 0);
         let decoded = if read < USED_BYTES {
             Err(LogError::Corrupt {
                 file: path.clone(),
@@ -179,21 +180,20 @@ pub(super) fn read(disk: &dyn Disk) -> Result<ControlRead, LogError> {
         (Some((counter, control)), other_damaged) => {
             Ok(ControlRead::Control { control, counter, other_damaged })
         }
-        (None, Some(error)) => Err(error),
-        (None, None) => Ok(ControlRead::Nothing),
+        (None, Some(error)) if !is_blank => Err(error),
+        (None, _) => Ok(ControlRead::Nothing),
     }
 }
 
 impl ControlFile {
-    /// Creates an empty control file, or reuses an all-zero file.
+    /// Creates an empty control file, replacing any file that [`read`] found blank.
     pub fn create(disk: &dyn Disk) -> Result<ControlFile, LogError> {
         let path = disk.describe(CONTROL_NAME);
         let names = disk.list().map_err(LogError::io("list the directory of", path.clone()))?;
-        let file = if names.iter().any(|name| name == CONTROL_NAME) {
-            disk.open(CONTROL_NAME)
-        } else {
-            disk.create(CONTROL_NAME, 2 * SLOT_BYTES)
-        };
+        if names.iter().any(|name| name == CONTROL_NAME) {
+            disk.remove(CONTROL_NAME).map_err(LogError::io("remove", path.clone()))?;
+        }
+        let file = disk.create(CONTROL_NAME, 2 * SLOT_BYTES);
         Ok(ControlFile { file: file.map_err(LogError::io("create", path.clone()))?, path, counter: 0 })
     }
 
@@ -262,6 +262,17 @@ mod tests {
         disk.flip_bit(CONTROL_NAME, 30 * 8).unwrap();
         let error = read(&disk).err().unwrap().to_string();
         assert!(error.starts_with("memory/log.control is damaged at byte"), "{error}");
+    }
+
+    #[test]
+    fn a_file_whose_creation_was_interrupted_is_created_again() {
+        for bytes in [0, 10, SLOT_BYTES] {
+            let disk = MemDisk::new();
+            disk.create(CONTROL_NAME, bytes).unwrap();
+            assert!(matches!(read(&disk).unwrap(), ControlRead::Nothing));
+            ControlFile::create(&disk).unwrap().write(&control(1)).unwrap();
+            assert_eq!(found(&disk), (control(1), false));
+        }
     }
 
     #[test]

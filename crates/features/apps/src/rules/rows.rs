@@ -302,8 +302,8 @@ impl Event {
         ops
     }
 
-    /// The `Idempotency-Key` for a request of the running step. It depends on the step's name rather
-    /// than its position, because a dead letter may be retried with code that has additional steps.
+    /// The `Idempotency-Key` for a request of the running step. It depends on the step's name, not
+    /// its position, because a dead letter may be retried with code that has additional steps.
     pub(crate) fn idempotency_key(&self, step: &str, request: usize) -> String {
         let earlier = self.flow.steps.iter().filter(|it| it.name == step).count();
         format!("{:032x}-{earlier}-{request}", number_of(&[&self.seed().to_le_bytes(), step.as_bytes()]))

@@ -32,7 +32,7 @@ def _await_run(peers: Peers, location: str, id: str, deadline: float) -> Steps[H
             response = yield from requests.run(peers, call, None, deadline, is_app=True)
         except Error as why:
             run = location.partition("run=")[2]
-            raise OutcomeUnknown(id, f"run {run} has started, but has not ended yet ({why})") from None
+            raise OutcomeUnknown(id, f"run {run} may still be running ({why})") from None
         if 300 <= response.status and response.refusal().kind not in _RESULTS:
             raise OutcomeUnknown(id, str(response.refusal()))
         if response.status != 202:

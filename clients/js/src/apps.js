@@ -36,14 +36,15 @@ export async function callApp(router, app, handler, argument, options) {
   const path = `/${pathSegment("app", app)}@${pathSegment("handler", handler)}${key}`;
   const { bytes: body, contentType } = bodyOf(contentOf(argument));
   const headers = { "content-type": contentType, "transaction-id": id };
-  const [call, progress] = [{ method: "POST", path, headers, body }, { ambiguous: false }];
+  const call = { method: "POST", path, headers, body };
+  // The caller may have sent its own ID before.
+  const progress = { ambiguous: options.id !== undefined };
   /** @param {unknown} error */
   const unknown = (error) =>
     new OutcomeUnknown(id, describe(error), `call ${id}`, "call again with { id: error.id }");
 
   const response = await router.ask(call, undefined, limit, progress).catch((error) => {
-    // The caller may have sent its own ID before.
-    throw progress.ambiguous || options.id !== undefined ? unknown(error) : error;
+    throw progress.ambiguous ? unknown(error) : error;
   });
   if (response.status === 200) return valueOf(contentIn(response));
   if (response.status === 204) return undefined;

@@ -72,7 +72,8 @@ test("only a recorded result settles an earlier attempt", async (t) => {
     ["AppRefused", { status: 403, problem: "app-refused" }],
     ["AppFailed", { status: 500, problem: "run-failed", headers: { location: "/app@?run=1" } }],
   ]) {
-    replies.push({ status: 504, problem: "outcome-unknown" }, reply);
+    replies.push({ status: 504, problem: "outcome-unknown" }, reply, reply);
     await assert.rejects(db.call("app", "add"), { name });
+    await assert.rejects(db.call("app", "add", 1, { id: "17" }), { name });
   }
 });

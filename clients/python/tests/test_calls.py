@@ -74,6 +74,20 @@ def test_a_rejected_retry_does_not_claim_that_nothing_was_written(peer):
         skeindb.connect(Proxy(peer.http, cut).http).call("brief", "add", 1, key="brief")
 
 
+def test_the_result_of_an_id_never_changes(peer):
+    deploy(peer, "fixed")
+    db, failed, done_once = skeindb.connect(peer.http), uuid4(), uuid4()
+    assert db.call("fixed", "add", 1, key="fixed", id=done_once) == 1
+    with pytest.raises(skeindb.AppFailed, match="broken"):
+        db.call("fixed", "bug", id=failed)
+    deploy(peer, "fixed", "export function bug() { return 1 }")
+    with pytest.raises(skeindb.AppFailed, match="broken"):
+        db.call("fixed", "bug", id=failed)
+    assert db.call("fixed", "bug") == 1
+    with pytest.raises(skeindb.OutcomeUnknown, match="app-not-found"):
+        db.call("fixed", "add", 1, key="fixed", id=done_once)
+
+
 def test_a_workflow_outlasts_the_timeouts_of_the_client_and_the_server(tmp_path, request):
     peer = Peer(tmp_path / "db", "--solo", "--request-timeout", "1s")
     request.addfinalizer(peer.kill)

@@ -55,7 +55,9 @@ def call(
     headers = f"content-type: {raw.content_type}\r\ntransaction-id: {id}\r\n"
     request = Call("POST", path, headers, raw.data)
     try:
-        response = yield from requests.run(peers, request, None, deadline, id, is_app=True)
+        response = yield from requests.run(
+            peers, request, None, deadline, id, ambiguous=given is not None, is_app=True
+        )
         if response.status == 504:
             run = response.headers["location"].partition("?")[2]
             response = yield from _await_run(peers, f"{root}?{run}", id, deadline)

@@ -108,10 +108,10 @@ class HttpResponse(NamedTuple):
     def app_verdict(self) -> Verdict:
         """Classifies the response to an app call, whose handler may choose any 4xx status."""
         kind = self.refusal().kind if 400 <= self.status else ""
-        is_running = kind == "outcome-unknown" and "location" in self.headers
-        if is_running or kind in ("app-refused", "run-failed"):
+        # An error with a `Location` is the recorded result of a run, or says that it is running.
+        if (kind and "location" in self.headers) or kind in ("app-refused", "run-failed"):
             return Verdict.SETTLED
-        # A failure is not recorded, so an earlier attempt may still succeed.
+        # This failure is not recorded, so an earlier attempt may still succeed.
         return Verdict.FINAL if kind == "app-failed" else self.verdict()
 
     def verdict(self) -> Verdict:

@@ -20,8 +20,9 @@ pub struct CallOptions {
     /// A key in the app's table. Calls with the same key run one at a time.
     pub key: Option<Bytes>,
     /// The transaction ID, which the client generates by default. For nine days, a call with the
-    /// same ID and key returns the original reply. If a repeated call ends with [`Error::Refused`]
-    /// or an `app-failed` error, that attempt wrote nothing, but the original may still commit.
+    /// same ID and key returns the original result, even if that is a failure. Because a given ID may
+    /// have been sent before, an error that concerns only this attempt, such as a missing permission,
+    /// is reported as [`Error::Unknown`].
     pub id: Option<TxId>,
 }
 
@@ -85,30 +86,22 @@ impl Client {
             call,
             scope: RowScope::Anywhere,
             write: Some(id.clone()),
-            repeated: false,
+            repeated: is_id_given,
             is_app_call: true,
             deadline: self.deadline(),
         };
         let begun = Instant::now();
-        let last = match self.inner.run(&request).await {
-            Ok(response) => match response.status {
-                200 => {
-                    let value = Value { content_type: content_type(&response), bytes: response.body };
-                    return Ok(AppReply { value: Some(value) });
-                }
-                204 => return Ok(AppReply { value: None }),
-                // This is the pool's placeholder for a successful response that it did not read.
-                413 if response.headers.is_empty() => {
-                    "the handler ran, but its reply exceeds 16 MiB".to_owned()
-                }
-                300.. => return Err(app_error(&response)),
-                status => format!("unexpected status {status}"),
-            },
-            // The caller may have sent this ID before.
-            Err(error @ (Error::Unavailable { .. } | Error::WrongCell { .. })) if is_id_given => {
-                error.to_string()
+        let response = self.inner.run(&request).await?;
+        let last = match response.status {
+            200 => {
+                let value = Value { content_type: content_type(&response), bytes: response.body };
+                return Ok(AppReply { value: Some(value) });
             }
-            Err(error) => return Err(error),
+            204 => return Ok(AppReply { value: None }),
+            // This is the pool's placeholder for a successful response that it did not read.
+            413 if response.headers.is_empty() => "the handler ran, but its reply exceeds 16 MiB".to_owned(),
+            300.. => return Err(app_error(&response)),
+            status => format!("unexpected status {status}"),
         };
         Err(Error::Unknown { cell: None, id, waited: begun.elapsed(), last })
     }

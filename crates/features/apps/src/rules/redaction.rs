@@ -10,12 +10,15 @@ const PREFIX_BYTES_MIN: usize = 16;
 
 /// The forms in which a secret may occur: verbatim, in a JSON string, in JSON within a JSON string,
 /// and quoted by an error. Surrounding whitespace, such as a file's last line break, is optional.
-fn forms(secret: &&Secret) -> [String; 4] {
+fn forms(secret: &&Secret) -> Vec<String> {
     let unquoted = |text: String| text[1..text.len() - 1].to_owned();
     let escaped = |text: &str| unquoted(serde_json::Value::from(text).to_string());
     let text = Some(secret.expose().trim()).filter(|it| Secret::BYTES_MIN <= it.len());
     let text = text.unwrap_or(secret.expose());
-    [text.to_owned(), escaped(text), escaped(&escaped(text)), unquoted(format!("{text:?}"))]
+    if text.bytes().all(|byte| byte.is_ascii_graphic() && !matches!(byte, b'"' | b'\\')) {
+        return vec![text.to_owned()];
+    }
+    vec![text.to_owned(), escaped(text), escaped(&escaped(text)), unquoted(format!("{text:?}"))]
 }
 
 /// Whether the text contains one of the secrets.

@@ -394,9 +394,8 @@ impl<'a> Attempt<'a> {
         let (version, now) = (&self.scope.version, Instant::now());
         // A built-in worker limits its own CPU time. On a busy machine, it may need much more
         // wall-clock time than that, so only the attempt's deadline applies here.
-        let seconds = Some(version.manifest.limits.worker_seconds).filter(|_| version.code.is_none());
-        let patience = seconds.map(|it| Duration::from_secs(it.into()));
-        let patience = patience.filter(|it| now + *it <= self.scope.deadline);
+        let patience = Some(Duration::from_secs(version.manifest.limits.worker_seconds.into()))
+            .filter(|limit| version.code.is_none() && now + *limit <= self.scope.deadline);
         let (lease, deadline) = (self.lease.as_mut().ok_or(Stop::Again)?, self.scope.deadline);
         let late = || AppError::TimedOut("the handler timed out".to_owned()).into();
         if deadline <= now {

@@ -113,6 +113,13 @@ impl RoutedCall {
         self.request.id.is_some() || self.is_forwarded
     }
 
+    /// Whether a handler's failure is committed as the call's result, so that a concurrent attempt
+    /// with the same ID cannot succeed after the failure has been reported.
+    fn records(&self, error: &AppError) -> bool {
+        self.request.id.is_some()
+            && matches!(error, AppError::Failed(_) | AppError::TooLarge(_) | AppError::BadRequest(_))
+    }
+
     fn head(&self, events: usize) -> RunHead {
         let CallRequest { app, name, data, user, id, .. } = &self.request;
         let fingerprint = id.as_ref().map_or(0, |_| number_of(&[name.as_bytes(), &data.bytes]) as u64);
@@ -145,7 +152,7 @@ struct PendingCall {
     refusal: Option<AppError>,
     /// The result of an attempt that was not committed.
     stale: Option<Result<Called, AppError>>,
-    answer: oneshot::Sender<Result<Called, AppError>>,
+    response: oneshot::Sender<Result<Called, AppError>>,
 }
 
 type LaneName = (String, u32);
@@ -267,7 +274,7 @@ impl Apps {
         }
         let takes_turns = call.request.key.is_some() && *mode == CallMode::Now;
         let lane = takes_turns.then(|| (app.name.clone(), call.run.hash()));
-        let (answer, answered) = oneshot::channel();
+        let (response, responded) = oneshot::channel();
         let pending = PendingCall {
             call,
             arrived: Instant::now(),
@@ -276,7 +283,7 @@ impl Apps {
             runs_alone: false,
             refusal: None,
             stale: None,
-            answer,
+            response,
         };
         let first = match lane.clone() {
             None => Some(pending),
@@ -294,7 +301,7 @@ impl Apps {
         if let Some(first) = first {
             self.spawn(Box::pin(self.clone().run_lane(lane, first)));
         }
-        answered.await.unwrap_or_else(|_| Err(AppError::Unknown("the peer is stopping".to_owned())))
+        responded.await.unwrap_or_else(|_| Err(AppError::Unknown("the peer is stopping".to_owned())))
     }
 
     async fn enqueue(
@@ -381,7 +388,7 @@ impl Apps {
             match self.commit_turn(turn, has_snapshot, deadline).await {
                 Ok(true) if !calls.is_empty() => {
                     (conflicts, wants_snapshot) = (0, false);
-                    calls.into_iter().for_each(|(pending, answer)| self.answer(pending, answer));
+                    calls.into_iter().for_each(|(pending, result)| self.respond(pending, result));
                 }
                 Ok(_) => {
                     for (pending, answer) in calls.into_iter().rev() {
@@ -408,10 +415,7 @@ impl Apps {
                 Err(error) => {
                     for (pending, _) in calls {
                         let is_open = pending.call.is_ambiguous && !matches!(error, AppError::Unknown(_));
-                        self.answer(
-                            pending,
-                            Err(if is_open { unknown_after(&error) } else { error.clone() }),
-                        );
+                        self.fail(pending, if is_open { unknown_after(&error) } else { error.clone() });
                     }
                 }
             }
@@ -433,12 +437,28 @@ impl Apps {
         Ok(self.commit(ops, author, deadline).await?.is_ok())
     }
 
-    fn answer(&self, pending: PendingCall, answer: Result<Called, AppError>) {
+    /// Sends a committed result. A recorded failure is returned through its run, which tells the
+    /// client that the failure is final.
+    fn respond(&self, pending: PendingCall, result: Result<Called, AppError>) {
+        self.count_call(&pending, result.as_ref().err());
+        let _ = pending.response.send(match result {
+            Ok(_) => pending.stale.unwrap_or(result),
+            Err(error) if pending.call.records(&error) => Ok(Called::Began(pending.call.run)),
+            Err(error) => Err(error),
+        });
+    }
+
+    /// Sends an error that concerns only this attempt.
+    fn fail(&self, pending: PendingCall, error: AppError) {
+        self.count_call(&pending, Some(&error));
+        let _ = pending.response.send(Err(error));
+    }
+
+    fn count_call(&self, pending: &PendingCall, error: Option<&AppError>) {
         let CallRequest { app, name, .. } = &pending.call.request;
         if let Ok(app) = self.known_app(app) {
-            self.0.stats.ended(self, &app, name, pending.arrived.elapsed(), answer.as_ref().err());
+            self.0.stats.ended(self, &app, name, pending.arrived.elapsed(), error);
         }
-        let _ = pending.answer.send(pending.stale.filter(|_| answer.is_ok()).unwrap_or(answer));
     }
 
     /// Runs as many waiting calls as can share a commit.
@@ -449,9 +469,9 @@ impl Apps {
             match self.add_to_turn(&mut turn, &pending, snapshot).await {
                 Ok(answer) => turn.calls.push((pending, answer)),
                 Err(Stop::Error(error)) if pending.call.is_ambiguous => {
-                    self.answer(pending, Err(unknown_after(&error)))
+                    self.fail(pending, unknown_after(&error))
                 }
-                Err(Stop::Error(error)) => self.answer(pending, Err(error)),
+                Err(Stop::Error(error)) => self.fail(pending, error),
                 Err(stop) => {
                     pending.has_killed |= matches!(stop, Stop::Died(_));
                     waiting.push_front(pending);
@@ -575,8 +595,11 @@ impl Apps {
         self.0.stats.emitted(&scope.app, &call.request.name, &draft.emits);
         ops.extend(self.detach_delayed(&scope.app, &mut draft.emits, (call.run.hash(), 0)));
         let (has_id, has_events) = (call.request.id.is_some(), !draft.emits.is_empty());
-        let is_final = matches!(ending, Ok(_) | Err(AppError::Refused { .. }));
-        if has_events || call.is_ambiguous || (has_id && is_final) || (call.is_forwarded && has_effects) {
+        let is_final = match &ending {
+            Ok(_) | Err(AppError::Refused { .. }) => has_id,
+            Err(error) => call.records(error),
+        };
+        if has_events || call.is_ambiguous || is_final || (call.is_forwarded && has_effects) {
             let (now, kept) =
                 (self.now(), if has_id || has_events { RunPlace::KEPT } else { FORWARDED_KEPT });
             let root = RunPlace::root(call.run, later(now, kept), scope.version.manifest.limits.run_events);

@@ -79,10 +79,14 @@ async fn only_the_result_of_the_run_settles_a_lost_call() {
         (Reply::problem(500, "run-failed"), "AppFailed"),
         (Reply::problem(429, "app-refused"), "AppRefused"),
     ] {
-        let (client, peer) = scripted(vec![Reply::cut(), reply]).await;
+        let (client, peer) = scripted(vec![Reply::cut(), reply.clone(), reply]).await;
         let error = client.call("a", "h", json(&1).unwrap()).await.unwrap_err();
         assert!(format!("{error:?}").starts_with(expected), "{error:?}");
-        assert_eq!(peer.rows().len(), 2, "/tx-status must not be queried");
+        // The caller may have lost the response to an earlier call with its own ID.
+        let options = skein_client::CallOptions { id: client.draw_tx_id().ok(), key: None };
+        let error = client.call_with("a", "h", json(&1).unwrap(), options).await.unwrap_err();
+        assert!(format!("{error:?}").starts_with(expected), "{error:?}");
+        assert_eq!(peer.rows().len(), 3, "/tx-status must not be queried");
     }
 }
 

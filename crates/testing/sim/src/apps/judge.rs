@@ -106,6 +106,9 @@ impl Evidence {
                     Some(Err(error @ (AppError::NotFound(_) | AppError::RunFailed(_)))) => {
                         return Err(format!("has lost its run ({error})"));
                     }
+                    Some(Err(error @ AppError::Failed(_))) if !found.is_empty() => {
+                        return Err(format!("has a recorded failure ({error}), and the effects {found:?}"));
+                    }
                     Some(replies) => replies.clone(),
                 },
             };

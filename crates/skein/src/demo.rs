@@ -16,6 +16,7 @@ mod terminal;
 
 use actions::Action;
 use directory::DemoDir;
+use futures_util::FutureExt;
 use load::Visitors;
 use processes::Processes;
 use serde_json::json;
@@ -82,7 +83,7 @@ async fn show(args: &DemoArgs, listener: TcpListener, processes: Arc<Processes>)
     let peer = processes.serving().ok_or_else(|| cannot_start(actions::NONE_RUNS))?.addrs;
     let (app, group) = tokio::join!(samples::add_index_and_app(peer), samples::add_group(&processes, peer));
     let demo = Arc::new(Demo { addr, processes, visitors, turn: Default::default(), is_json: args.json });
-    tokio::spawn(site::serve(listener, demo.clone()));
+    tokio::spawn(site::serve(listener, demo.clone()).boxed());
     let mut keys = terminal::Keys::listen();
     // The demo is useful without its samples, for example on a system that cannot run apps.
     if let Err(why) = app {
@@ -101,7 +102,7 @@ async fn show(args: &DemoArgs, listener: TcpListener, processes: Arc<Processes>)
         tokio::select! {
             _ = tick.tick() => demo.processes.check().iter().for_each(|news| demo.say(news)),
             key = keys.next() => match Action::ALL.into_iter().find(|action| action.key() == key) {
-                Some(action) => drop(tokio::spawn(demo.clone().act(action, None))),
+                Some(action) => drop(tokio::spawn(demo.clone().act(action, None).boxed())),
                 None if key == 'q' => return Ok(()),
                 None if key.is_ascii_graphic() => demo.say(KEYS),
                 None => {}

@@ -17,6 +17,7 @@ use crate::serve_args::{ServeArgs, Settings};
 use crate::supervisor::{self, ReadyFile};
 use crate::tickets::Ticket;
 use crate::{backup, init, restore};
+use futures_util::FutureExt;
 use skein_catalog::OpenCatalogError;
 use skein_catalog::file::FileError;
 use skein_cell::{Cell, CellOptions, Displaced, MemoryBudget, OpenError, Readiness};
@@ -273,7 +274,7 @@ async fn serve(
     let https = certificates.https.clone();
     let hangup = certificates.listen();
     let (stopper, stop) = watch::channel(false);
-    tokio::spawn(watch_signals(Stops::listen(), stopper.clone()));
+    tokio::spawn(watch_signals(Stops::listen(), stopper.clone()).boxed());
 
     let metrics = install_metrics();
     for addr in [&mut config.http_addr, &mut config.admin_addr] {
@@ -405,11 +406,12 @@ async fn serve(
         }
     };
 
-    let notifying = tokio::spawn(supervisor::notify_ready(cell.clone(), config.solo));
-    let keeping = tokio::spawn(memory::keep(config.memory, log_cache, cell.clone()));
-    let reloading = hangup.map(|hangup| tokio::spawn(certificates.keep(hangup, cell.clone())));
-    let loading =
-        tokio::spawn(load(args.import.clone(), identity.host, addrs, local_key.text.clone(), stop.clone()));
+    let notifying = tokio::spawn(supervisor::notify_ready(cell.clone(), config.solo).boxed());
+    let keeping = tokio::spawn(memory::keep(config.memory, log_cache, cell.clone()).boxed());
+    let reloading = hangup.map(|hangup| tokio::spawn(certificates.keep(hangup, cell.clone()).boxed()));
+    let loading = tokio::spawn(
+        load(args.import.clone(), identity.host, addrs, local_key.text.clone(), stop.clone()).boxed(),
+    );
     let displaced = OnceLock::new();
     let leaving = async {
         tokio::select! {

@@ -233,8 +233,8 @@ impl Catalog {
     /// # Errors
     ///
     /// [`TwoBootstraps`] if the state belongs to another cell, in which case it is ignored.
-    pub async fn learn(&self, state: Arc<CatalogState>) -> Result<bool, TwoBootstraps> {
-        self.inner.known.learn(state).await
+    pub fn learn(&self, state: Arc<CatalogState>) -> BoxFuture<'_, Result<bool, TwoBootstraps>> {
+        Box::pin(async move { self.inner.known.learn(state).await })
     }
 
     /// Fetches the state described by a summary, trying the given hosts in order. Returns whether
@@ -244,13 +244,13 @@ impl Catalog {
     ///
     /// [`CatalogError::TwoBootstraps`] if the summary belongs to another cell;
     /// [`CatalogError::NotLed`] if no host responded before the deadline.
-    pub async fn catch_up(
-        &self,
-        summary: &Summary,
-        hosts: &[HostId],
+    pub fn catch_up<'a>(
+        &'a self,
+        summary: &'a Summary,
+        hosts: &'a [HostId],
         deadline: Instant,
-    ) -> Result<bool, CatalogError> {
-        self.inner.catch_up(summary, hosts, deadline).await
+    ) -> BoxFuture<'a, Result<bool, CatalogError>> {
+        Box::pin(async move { self.inner.catch_up(summary, hosts, deadline).await })
     }
 
     /// Decides whether to accept a connection from a peer with this host ID, directory and catalog
@@ -298,13 +298,13 @@ impl Catalog {
     }
 
     /// Like [`Catalog::change`], but on behalf of a user. The change appears in [`Catalog::audit`].
-    pub async fn change_for(
+    pub fn change_for(
         &self,
         by: Option<Requester>,
         command: Command,
         deadline: Instant,
-    ) -> Result<Outcome, CatalogError> {
-        self.inner.change(by, command, deadline).await
+    ) -> BoxFuture<'_, Result<Outcome, CatalogError>> {
+        Box::pin(async move { self.inner.change(by, command, deadline).await })
     }
 
     /// Applies target cohorts. Bootstraps the cell with them if it does not exist yet; otherwise
@@ -326,14 +326,19 @@ impl Catalog {
     }
 
     /// Returns a state that includes every change acknowledged before this call.
-    pub async fn read_linearizable(&self, deadline: Instant) -> Result<Arc<CatalogState>, CatalogError> {
-        self.inner.read_state(deadline).await
+    pub fn read_linearizable(
+        &self,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<Arc<CatalogState>, CatalogError>> {
+        Box::pin(async move { self.inner.read_state(deadline).await })
     }
 
     /// Pushes this peer's state to the connected peers, so that an acknowledged change takes effect
     /// on them too. Waits for at most half a second.
-    pub async fn spread(&self, deadline: Instant) {
-        self.inner.spread(deadline).await;
+    pub fn spread(&self, deadline: Instant) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            self.inner.spread(deadline).await;
+        })
     }
 
     /// Records the catalog version that a host is using, as input to the supervisor. This call is
@@ -379,8 +384,10 @@ impl Catalog {
 
     /// On a peer that is not a member, asks other peers for the catalog's leader. If none responds
     /// before the deadline, the last known leader is forgotten. Members know the leader from Raft.
-    pub async fn look_for_leader(&self, deadline: Instant) {
-        self.inner.look_for_leader(deadline).await;
+    pub fn look_for_leader(&self, deadline: Instant) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            self.inner.look_for_leader(deadline).await;
+        })
     }
 
     /// The catalog's group, as this peer sees it.
@@ -473,27 +480,29 @@ impl Catalog {
     /// # Errors
     ///
     /// Returns the cause of the failure. The replica is left stopped, and the call may be retried.
-    pub async fn force(&self, forced: ForcedCatalog) -> Result<(), RequestError> {
-        let inner = &self.inner;
-        let replica_id = inner.group().replica_id();
-        self.tasks.stop();
-        inner.group().force_single_member(forced.term).await?;
-        // Open the replica temporarily, just to apply the rest of the log. No request can reach
-        // this instance.
-        let applying = inner.open_replica(replica_id).await?;
-        let mut role = applying.role();
-        let led = tokio::time::timeout(APPLIED_WITHIN, role.wait_for(|role| role.leading)).await;
-        let led = led.is_ok_and(|led| led.is_ok());
-        let failure = applying.failure();
-        applying.close().await;
-        if !led {
-            let detail = "the catalog's log entries were not applied in time".to_owned();
-            return Err(failure.map_or(RequestError::DiskFailed { detail }, RequestError::from));
-        }
-        let saved = forced.apply(inner.machine.saved(), inner.draw_id()).map_err(Failure::from)?;
-        inner.machine.replace(saved).await.map_err(Failure::from)?;
-        self.resume(inner.open_replica(replica_id).await?);
-        Ok(())
+    pub fn force(&self, forced: ForcedCatalog) -> BoxFuture<'_, Result<(), RequestError>> {
+        Box::pin(async move {
+            let inner = &self.inner;
+            let replica_id = inner.group().replica_id();
+            self.tasks.stop();
+            inner.group().force_single_member(forced.term).await?;
+            // Open the replica temporarily, just to apply the rest of the log. No request can reach
+            // this instance.
+            let applying = inner.open_replica(replica_id).await?;
+            let mut role = applying.role();
+            let led = tokio::time::timeout(APPLIED_WITHIN, role.wait_for(|role| role.leading)).await;
+            let led = led.is_ok_and(|led| led.is_ok());
+            let failure = applying.failure();
+            applying.close().await;
+            if !led {
+                let detail = "the catalog's log entries were not applied in time".to_owned();
+                return Err(failure.map_or(RequestError::DiskFailed { detail }, RequestError::from));
+            }
+            let saved = forced.apply(inner.machine.saved(), inner.draw_id()).map_err(Failure::from)?;
+            inner.machine.replace(saved).await.map_err(Failure::from)?;
+            self.resume(inner.open_replica(replica_id).await?);
+            Ok(())
+        })
     }
 
     /// Activates a newly opened replica.

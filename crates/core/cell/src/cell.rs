@@ -194,9 +194,11 @@ impl Cell {
     /// Fails within two seconds: with [`RequestError::NoAtlas`] or [`RequestError::NotAdmitted`] if
     /// this peer has no catalog, and with [`RequestError::Catalog`] if its catalog may be out of
     /// date.
-    pub async fn refresh(&self, deadline: Instant) -> Result<(), RequestError> {
-        let peer = &self.peer;
-        peer.catalog_refresh.refresh(&peer.catalog, &peer.router, deadline).await
+    pub fn refresh(&self, deadline: Instant) -> BoxFuture<'_, Result<(), RequestError>> {
+        Box::pin(async move {
+            let peer = &self.peer;
+            peer.catalog_refresh.refresh(&peer.catalog, &peer.router, deadline).await
+        })
     }
 
     /// Throttles background work that has read `bytes` bytes or written `written` rows, to leave
@@ -500,14 +502,18 @@ impl Cell {
     }
 
     /// Returns the outcome of a transaction. This call permanently aborts an undecided transaction.
-    pub async fn tx_status(&self, id: TxId, deadline: Instant) -> Result<TxStatus, RequestError> {
-        self.peer.tx_status(&id, deadline).await
+    pub fn tx_status(&self, id: TxId, deadline: Instant) -> BoxFuture<'_, Result<TxStatus, RequestError>> {
+        Box::pin(async move { self.peer.tx_status(&id, deadline).await })
     }
 
     /// Returns the outcome of a transaction, and changes nothing. `None` if the transaction is
     /// undecided and may yet be written.
-    pub async fn tx_look(&self, id: TxId, deadline: Instant) -> Result<Option<TxStatus>, RequestError> {
-        self.peer.tx_look(&id, deadline).await
+    pub fn tx_look(
+        &self,
+        id: TxId,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<Option<TxStatus>, RequestError>> {
+        Box::pin(async move { self.peer.tx_look(&id, deadline).await })
     }
 }
 

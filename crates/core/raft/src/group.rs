@@ -30,6 +30,7 @@ use crate::shell::{LogStore, recover};
 use crate::timing::Timing;
 use crate::types::Member;
 use bytes::Bytes;
+use futures_util::FutureExt;
 use skein_model::locked;
 use skein_model::{HostId, RaftGroupId, ReplicaId};
 use skein_storage::log::GroupLog;
@@ -184,10 +185,10 @@ impl<M: Machine> Group<M> {
         };
         let sender = send_snapshots(wanted, engine.clone(), machine.clone(), outbound.clone());
         let tasks = vec![
-            tokio::spawn(applier.run()),
-            tokio::spawn(driver::drive(engine.clone())),
-            tokio::spawn(keeper.run()),
-            tokio::spawn(sender),
+            tokio::spawn(applier.run().boxed()),
+            tokio::spawn(driver::drive(engine.clone()).boxed()),
+            tokio::spawn(keeper.run().boxed()),
+            tokio::spawn(sender.boxed()),
         ];
         let inner = Inner {
             me,
@@ -374,6 +375,6 @@ async fn send_snapshots<M: Machine>(
     while let Some((to, term)) = wanted.recv().await {
         // Removes the finished transfers.
         while sending.try_join_next().is_some() {}
-        sending.spawn(outbound.clone().send(engine.clone(), machine.clone(), to, term));
+        sending.spawn(outbound.clone().send(engine.clone(), machine.clone(), to, term).boxed());
     }
 }

@@ -1,7 +1,9 @@
 //! Runs blocking work from async tasks.
 
+use std::any::Any;
 use std::{io, thread};
 use tokio::runtime::{Handle, RuntimeFlavor};
+use tokio::task::JoinHandle;
 
 /// The work did not complete, because it panicked or the runtime shut down before it started.
 #[derive(Debug, thiserror::Error)]
@@ -34,7 +36,16 @@ where
     if is_alone() {
         return Ok(work());
     }
-    tokio::task::spawn_blocking(work).await.map_err(|error| Unfinished { detail: error.to_string() })
+    let result = spawn_erased(Box::new(move || Box::new(work()))).await;
+    let result = result.map_err(|error| Unfinished { detail: error.to_string() })?;
+    Ok(*result.downcast().expect("the task returns the result of `work`"))
+}
+
+type AnyResult = Box<dyn Any + Send>;
+
+/// Not generic, because Tokio's task code would otherwise be compiled for every closure.
+fn spawn_erased(work: Box<dyn FnOnce() -> AnyResult + Send>) -> JoinHandle<AnyResult> {
+    tokio::task::spawn_blocking(work)
 }
 
 /// The CPU priority of background work relative to requests.
@@ -74,13 +85,19 @@ fn on_thread_of_its_own<T: Send>(urgency: Urgency, work: impl FnOnce() -> T + Se
 
 /// Runs `work` on a new thread with a lower priority, and waits for it.
 pub(crate) fn at_low_priority<T: Send>(urgency: Urgency, work: impl FnOnce() -> T + Send) -> io::Result<T> {
+    let mut result = None;
+    run_on_new_thread(urgency, Box::new(|| result = Some(work())))?;
+    Ok(result.expect("the thread has finished without a panic"))
+}
+
+fn run_on_new_thread(urgency: Urgency, work: Box<dyn FnOnce() + Send + '_>) -> io::Result<()> {
     let work = || {
         throttle(urgency);
         work()
     };
     thread::scope(|scope| {
         let thread = thread::Builder::new().name("skein-background".to_owned()).spawn_scoped(scope, work)?;
-        Ok(thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
+        thread.join().map_err(|panic| std::panic::resume_unwind(panic))
     })
 }
 
@@ -131,9 +148,17 @@ impl Pauses {
 /// Panics when called from within a [`tokio::task::LocalSet`] on a multi-threaded runtime.
 pub(crate) fn blocking_here<T>(work: impl FnOnce() -> T) -> T {
     match Handle::try_current().map(|handle| handle.runtime_flavor()) {
-        Ok(RuntimeFlavor::MultiThread) => tokio::task::block_in_place(work),
+        Ok(RuntimeFlavor::MultiThread) => {
+            let mut result = None;
+            block_in_place(Box::new(|| result = Some(work())));
+            result.expect("the closure has run")
+        }
         _ => work(),
     }
+}
+
+fn block_in_place(work: Box<dyn FnOnce() + '_>) {
+    tokio::task::block_in_place(work);
 }
 
 /// Runs `work`, whose duration is proportional to `bytes`, without leaving the task. If the input

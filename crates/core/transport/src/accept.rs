@@ -4,6 +4,7 @@ use crate::connections::Connections;
 use crate::greet::{self, Refused};
 use crate::network::{Io, Listener};
 use crate::refusal::{By, Reason};
+use futures_util::FutureExt;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -66,7 +67,7 @@ pub(crate) async fn listen(
             board.refusals.note(By::Us, Reason::Full, from, &text);
         }
         let board = board.clone();
-        tokio::spawn(async move { greet(board, io, from, evicted).await });
+        tokio::spawn(async move { greet(board, io, from, evicted).await }.boxed());
     }
 }
 

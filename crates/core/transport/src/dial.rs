@@ -8,6 +8,7 @@ use crate::greet::{self, Greeted, Refused};
 use crate::options::Timeouts;
 use crate::refusal::{By, Reason};
 use bytes::Bytes;
+use futures_util::FutureExt;
 use skein_model::{Backoff, HostId, splitmix};
 use std::collections::VecDeque;
 use std::io;
@@ -236,7 +237,7 @@ impl Connections {
             let board = self.clone();
             // Spawn through the stored handle, because the calling thread may not belong to the
             // runtime.
-            self.runtime.spawn(async move { board.dial(to, expected).await });
+            self.runtime.spawn(async move { board.dial(to, expected).await }.boxed());
         }
     }
 

@@ -8,6 +8,7 @@ use crate::options::Options;
 use crate::refusal::DuplicateHost;
 use crate::tls::TlsError;
 use bytes::Bytes;
+use futures_util::FutureExt;
 use skein_model::{HostId, PeerKey};
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -78,10 +79,10 @@ impl Transport {
         };
         let board = Arc::new(Connections::new(options, advertised, handler));
         let (ended, listening) = watch::channel(());
-        tokio::spawn(accept::listen(board.clone(), ended, listener));
-        tokio::spawn(accept::announce(board.clone()));
+        tokio::spawn(accept::listen(board.clone(), ended, listener).boxed());
+        tokio::spawn(accept::announce(board.clone()).boxed());
         if board.options.tls.is_some() {
-            tokio::spawn(crate::revocations::watch_for_pauses(board.clone()));
+            tokio::spawn(crate::revocations::watch_for_pauses(board.clone()).boxed());
         }
         Ok(Transport { shared: Arc::new(Shared { local, board, listening }) })
     }

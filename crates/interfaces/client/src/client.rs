@@ -11,6 +11,7 @@ use crate::routed_request::RowScope;
 use crate::socket::Connector;
 use crate::topology::Topology;
 use crate::topology_file::{self, Remembered};
+use futures_util::FutureExt;
 use http::Method;
 use skein_model::limits::SKEW_MAX_MICROS;
 use skein_model::{TtlRule, TxClock, TxId, row_hash};
@@ -138,8 +139,9 @@ impl Client {
             config,
         });
         inner.keep(&topology).await;
-        let refresher =
-            tokio::spawn(refresh(Arc::downgrade(&inner), inner.suspect.clone(), inner.config.refresh));
+        let refresher = tokio::spawn(
+            refresh(Arc::downgrade(&inner), inner.suspect.clone(), inner.config.refresh).boxed(),
+        );
         *locked(&inner.refresher) = Some(refresher.abort_handle());
         Ok(Client { inner, deadline, copies: None, ttl: None, context: None })
     }

@@ -12,6 +12,7 @@ use crate::error::Error;
 use crate::rows::{Row, Table, Written};
 use crate::transaction::Transaction;
 use cell_context::{CellContext, Failover, IN_GROUP};
+use futures_util::FutureExt;
 use futures_util::future::join_all;
 use recent::RecentWrites;
 use skein_model::{Origin, TxClock, Value, locked};
@@ -531,7 +532,9 @@ impl Cells {
                 "a cell is not serving requests; sending them to other cells"
             );
             self.failures.fetch_add(1, Ordering::AcqRel);
-            tokio::spawn(probe(Arc::downgrade(self), cell, table.cloned().unwrap_or_else(|| Table::id(1))));
+            tokio::spawn(
+                probe(Arc::downgrade(self), cell, table.cloned().unwrap_or_else(|| Table::id(1))).boxed(),
+            );
         }
     }
 }

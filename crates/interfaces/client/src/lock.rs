@@ -12,6 +12,7 @@ use crate::routed_request::{BACKOFF, RoutedRequest, back_off, error_of};
 use crate::rows::{Table, written};
 use crate::transaction::Transaction;
 use bytes::Bytes;
+use futures_util::FutureExt;
 use http::Method;
 use skein_model::{Ttl, TxClock, TxId, locked};
 use std::sync::{Arc, Mutex};
@@ -197,7 +198,7 @@ impl Drop for Lock {
                     tracing::warn!(key = ?lease.key, %error, "a dropped lock may remain until it expires");
                 }
             }
-        });
+        }.boxed());
     }
 }
 

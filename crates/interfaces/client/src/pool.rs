@@ -12,6 +12,7 @@ use crate::shared::{RESPONSE_BYTES_MAX, SharedConnection, asking, connect};
 use crate::socket::Connector;
 use crate::topology::Topology;
 use bytes::{Bytes, BytesMut};
+use futures_util::future::BoxFuture;
 use http::header::{AUTHORIZATION, HOST, HeaderName, HeaderValue, USER_AGENT};
 use http::{Method, Request, Response, StatusCode};
 use http_body_util::{BodyExt as _, Full, Limited};
@@ -415,52 +416,59 @@ impl Pool {
 
     /// Connects to the peer at `address` and checks that it belongs to the client's cell. If
     /// `share` is set, requests an upgrade to a shared connection.
-    async fn open(&self, address: &str, share: bool, until: Instant) -> Result<Opened, Fault> {
-        let failed = |why: String| {
-            self.failed(address);
-            Fault::NotSent(format!("{address} cannot be reached: {why}"))
-        };
-        let connected = until.min(Instant::now() + self.connect);
-        let sender = match timeout_at(connected, connect(&self.connector, address)).await {
-            Ok(Ok(sender)) => sender,
-            Ok(Err(why)) => return Err(failed(why.to_string())),
-            Err(_) => return Err(failed("no response".to_owned())),
-        };
-        let not_sent = |why: String| {
-            self.failed(address);
-            Fault::NotSent(format!("{address} did not report its cell: {why}"))
-        };
-        let mut hello = self.request(address, &Call::new(Method::GET, "/flock"), "hello")?;
-        if share {
-            hello.headers_mut().extend(asking());
-        }
-        let (cell, mut opened) = match timeout_at(until, meet(sender, hello)).await {
-            Ok(Ok(Ok(met))) => met,
-            Ok(Ok(Err(refused))) if refused.status == 401 => {
+    fn open<'a>(
+        &'a self,
+        address: &'a str,
+        share: bool,
+        until: Instant,
+    ) -> BoxFuture<'a, Result<Opened, Fault>> {
+        Box::pin(async move {
+            let failed = |why: String| {
                 self.failed(address);
-                return Err(Fault::Unauthenticated(
-                    format!("{address} returned {refused}"),
-                    Box::new(refused),
-                ));
+                Fault::NotSent(format!("{address} cannot be reached: {why}"))
+            };
+            let connected = until.min(Instant::now() + self.connect);
+            let sender = match timeout_at(connected, connect(&self.connector, address)).await {
+                Ok(Ok(sender)) => sender,
+                Ok(Err(why)) => return Err(failed(why.to_string())),
+                Err(_) => return Err(failed("no response".to_owned())),
+            };
+            let not_sent = |why: String| {
+                self.failed(address);
+                Fault::NotSent(format!("{address} did not report its cell: {why}"))
+            };
+            let mut hello = self.request(address, &Call::new(Method::GET, "/flock"), "hello")?;
+            if share {
+                hello.headers_mut().extend(asking());
             }
-            Ok(Ok(Err(refused))) => return Err(not_sent(format!("it returned {refused}"))),
-            Ok(Err(why)) => return Err(not_sent(why)),
-            Err(_) => return Err(not_sent("no response".to_owned())),
-        };
-        if !self.belongs(cell) {
-            self.failed(address);
-            self.with(address, |endpoint| endpoint.rest_until = Some(Instant::now() + FOREIGN_REST));
-            return Err(Fault::Foreign(cell));
-        }
-        if let Opened::Plain(sender) = &mut opened {
-            // The connection accepts the next request once it has processed the end of this
-            // response.
-            match timeout(self.connect, sender.ready()).await {
-                Ok(Ok(())) => {}
-                _ => return Err(not_sent("it closed the connection".to_owned())),
+            let (cell, mut opened) = match timeout_at(until, meet(sender, hello)).await {
+                Ok(Ok(Ok(met))) => met,
+                Ok(Ok(Err(refused))) if refused.status == 401 => {
+                    self.failed(address);
+                    return Err(Fault::Unauthenticated(
+                        format!("{address} returned {refused}"),
+                        Box::new(refused),
+                    ));
+                }
+                Ok(Ok(Err(refused))) => return Err(not_sent(format!("it returned {refused}"))),
+                Ok(Err(why)) => return Err(not_sent(why)),
+                Err(_) => return Err(not_sent("no response".to_owned())),
+            };
+            if !self.belongs(cell) {
+                self.failed(address);
+                self.with(address, |endpoint| endpoint.rest_until = Some(Instant::now() + FOREIGN_REST));
+                return Err(Fault::Foreign(cell));
             }
-        }
-        Ok(opened)
+            if let Opened::Plain(sender) = &mut opened {
+                // The connection accepts the next request once it has processed the end of this
+                // response.
+                match timeout(self.connect, sender.ready()).await {
+                    Ok(Ok(())) => {}
+                    _ => return Err(not_sent("it closed the connection".to_owned())),
+                }
+            }
+            Ok(opened)
+        })
     }
 
     /// Asks a server about its ports. The token is not sent, because the server may be unrelated.

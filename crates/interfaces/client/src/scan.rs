@@ -10,6 +10,7 @@ use crate::rows::{Table, check_key, encode};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::{Buf as _, Bytes, BytesMut};
+use futures_util::FutureExt;
 use futures_util::Stream;
 use http::Method;
 use http_body_util::{BodyExt as _, Limited};
@@ -153,7 +154,7 @@ impl Client {
                 at: None,
                 sender: sender.clone(),
             };
-            tasks.spawn(task.run());
+            tasks.spawn(task.run().boxed());
         }
         Ok(Scan { until, chunks, rows: VecDeque::new(), open: slices, _slices: tasks })
     }

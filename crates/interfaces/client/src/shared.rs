@@ -8,6 +8,7 @@
 use crate::config::Token;
 use crate::socket::{Connector, Socket, http1};
 use bytes::{Buf, Bytes, BytesMut};
+use futures_util::FutureExt;
 use futures_util::task::AtomicWaker;
 use http::header::{AUTHORIZATION, CONNECTION, HOST, HeaderName, HeaderValue, UPGRADE};
 use http::{Method, Request, StatusCode};
@@ -147,7 +148,7 @@ impl SharedConnection {
             gathered: false,
             ended: None,
         };
-        tokio::spawn(line.run());
+        tokio::spawn(line.run().boxed());
         Ok((SharedConnection { open: Arc::new(Open { state }) }, first))
     }
 

@@ -190,7 +190,7 @@ async fn first_to_connect<S, F: Future<Output = io::Result<S>>>(
 pub async fn http1(socket: Box<dyn Socket>) -> io::Result<(SendRequest<Full<Bytes>>, JoinHandle<()>)> {
     let handshake = hyper::client::conn::http1::handshake(TokioIo::new(socket));
     let (sender, connection) = handshake.await.map_err(io::Error::other)?;
-    Ok((sender, tokio::spawn(connection.with_upgrades().map(drop))))
+    Ok((sender, tokio::spawn(connection.with_upgrades().map(drop).boxed())))
 }
 
 /// Extracts the hostname or IP address from `host:port`, stripping any IPv6 brackets.

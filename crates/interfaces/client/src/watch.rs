@@ -9,6 +9,7 @@ use crate::routed_request::{RowScope, error_of};
 use crate::rows::{Table, check_key, encode};
 use crate::scan::{ScannedRow, parse};
 use bytes::{Buf as _, Bytes, BytesMut};
+use futures_util::FutureExt;
 use futures_util::Stream;
 use http::Method;
 use http_body_util::{BodyExt as _, Limited};
@@ -79,7 +80,7 @@ impl Client {
         }
         let task = WatchTask { inner: self.inner.clone(), path, since, is_bound: false, sender };
         let mut tasks = JoinSet::new();
-        tasks.spawn(task.run());
+        tasks.spawn(task.run().boxed());
         Ok(Watch { changes, _task: tasks })
     }
 }

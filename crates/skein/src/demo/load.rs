@@ -5,6 +5,7 @@ use super::actions::admin;
 use super::patiently;
 use super::processes::Processes;
 use bytes::Bytes;
+use futures_util::FutureExt;
 use skein_cli::tables;
 use skein_client::{Batch, Client, Config, Error, Table};
 use skein_model::{ContentType, TxClock, Value};
@@ -59,7 +60,7 @@ impl Visitors {
         let (began, done, failed) = (client.seen(), AtomicU64::new(0), AtomicU64::new(0));
         let visitors = Arc::new(Visitors { client, airports, visits, rate, began, done, failed });
         if rate != 0 {
-            tokio::spawn(visitors.clone().run());
+            tokio::spawn(visitors.clone().run().boxed());
         }
         Ok(visitors)
     }
@@ -92,14 +93,17 @@ impl Visitors {
                     false => airports[rest % airports.len()].0,
                 };
                 let this = self.clone();
-                tokio::spawn(async move {
-                    let is_done = match is_write {
-                        true => this.client.add(&this.visits, key, 1).await.is_ok(),
-                        false => this.client.get(&this.airports, key).await.is_ok(),
-                    };
-                    (if is_done { &this.done } else { &this.failed }).fetch_add(1, Ordering::Relaxed);
-                    drop(permit);
-                });
+                tokio::spawn(
+                    async move {
+                        let is_done = match is_write {
+                            true => this.client.add(&this.visits, key, 1).await.is_ok(),
+                            false => this.client.get(&this.airports, key).await.is_ok(),
+                        };
+                        (if is_done { &this.done } else { &this.failed }).fetch_add(1, Ordering::Relaxed);
+                        drop(permit);
+                    }
+                    .boxed(),
+                );
             }
         }
     }
@@ -143,7 +147,7 @@ async fn import(client: &Client, table: &Table) -> Result<(), Error> {
     for rows in others.chunks(2000) {
         let batch = rows.iter().fold(Batch::new(), |batch, (key, line)| batch.put(table, key, json(line)));
         let client = client.clone();
-        batches.spawn(async move { client.commit(&batch).await });
+        batches.spawn(async move { client.commit(&batch).await }.boxed());
     }
     for written in batches.join_all().await {
         written?;

@@ -15,6 +15,7 @@ use super::Demo;
 use super::actions::{Action, NONE_RUNS};
 use super::processes::DemoPeer;
 use bytes::Bytes;
+use futures_util::FutureExt;
 use http::header::{ALLOW, CONNECTION, EXPECT, HOST, HeaderValue, ORIGIN, TRANSFER_ENCODING, UPGRADE};
 use http::{HeaderMap, Method, Request, Response, StatusCode};
 use http_body_util::{BodyExt as _, Either, Full, Limited};
@@ -53,7 +54,9 @@ pub(super) async fn serve(listener: TcpListener, demo: Arc<Demo>) {
             async move { Ok::<_, Infallible>(answer(demo, request).await) }
         });
         let mut builder = hyper::server::conn::http1::Builder::new();
-        tokio::spawn(builder.timer(TokioTimer::new()).serve_connection(TokioIo::new(stream), service));
+        tokio::spawn(
+            builder.timer(TokioTimer::new()).serve_connection(TokioIo::new(stream), service).boxed(),
+        );
     }
 }
 
@@ -94,7 +97,7 @@ async fn own_answer(demo: Arc<Demo>, request: Request<()>) -> OwnResponse {
         host => host.flatten(),
     };
     // A separate task lets the action complete even if the browser disconnects.
-    match tokio::spawn(demo.act(action, host)).await {
+    match tokio::spawn(demo.act(action, host).boxed()).await {
         Ok(Ok(message)) => json(serde_json::json!({ "message": message })),
         Ok(Err(why)) => problem(StatusCode::CONFLICT, "impossible", &why),
         Err(error) => problem(StatusCode::INTERNAL_SERVER_ERROR, "internal", &error.to_string()),
@@ -158,13 +161,16 @@ async fn connect(peer: DemoPeer) -> std::io::Result<hyper::client::conn::http1::
     stream.set_nodelay(true)?;
     let handle = stream.try_clone()?;
     let (sender, connection) = skein_client::http1(Box::new(TcpStream::from_std(stream)?)).await?;
-    tokio::spawn(async move {
-        tokio::select! {
-            _ = connection => {}
-            // The connection sees an unexpected EOF and propagates the error to the request or its
-            // body.
-            () = peer.down() => drop(handle.shutdown(Shutdown::Both)),
+    tokio::spawn(
+        async move {
+            tokio::select! {
+                _ = connection => {}
+                // The connection sees an unexpected EOF and propagates the error to the request or its
+                // body.
+                () = peer.down() => drop(handle.shutdown(Shutdown::Both)),
+            }
         }
-    });
+        .boxed(),
+    );
     Ok(sender)
 }

@@ -16,6 +16,7 @@ use crate::file;
 use crate::handle::Inner;
 use crate::link::{CatalogCall, CatalogReply, LinkError};
 use crate::state::BootstrapId;
+use futures_util::FutureExt;
 use skein_model::probe::{self, Probe};
 use skein_model::{Cohort, HostId, StoreId, locked};
 use std::collections::{BTreeMap, BTreeSet};
@@ -410,8 +411,11 @@ impl Inner {
         let body = crate::link::encode(&CatalogCall::Release { founder: self.me.host });
         let others = self.link.reachable().into_iter().filter(|host| *host != self.me.host);
         let releases: Vec<_> = others.map(|host| self.link.ask(host, body.clone(), until)).collect();
-        tokio::spawn(async move {
-            let _ = futures_util::future::join_all(releases).await;
-        });
+        tokio::spawn(
+            async move {
+                let _ = futures_util::future::join_all(releases).await;
+            }
+            .boxed(),
+        );
     }
 }

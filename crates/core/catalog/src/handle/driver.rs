@@ -4,6 +4,7 @@ use crate::command::Refusal;
 use crate::handle::Inner;
 use crate::link::CatalogReply;
 use crate::supervisor::{self, Report};
+use futures_util::FutureExt;
 use skein_model::RaftGroupId;
 use skein_raft::{GroupError, MemberStatus, Reconcile, Role};
 use std::sync::Arc;
@@ -23,11 +24,11 @@ const LOOK_AGAIN: Duration = Duration::from_secs(10);
 
 pub(crate) fn start(inner: &Arc<Inner>) -> Vec<JoinHandle<()>> {
     vec![
-        tokio::spawn(follow(inner.clone())),
-        tokio::spawn(keep(inner.clone())),
-        tokio::spawn(supervise(inner.clone())),
-        tokio::spawn(finish_bootstrap(inner.clone())),
-        tokio::spawn(gather_members(inner.clone())),
+        tokio::spawn(follow(inner.clone()).boxed()),
+        tokio::spawn(keep(inner.clone()).boxed()),
+        tokio::spawn(supervise(inner.clone()).boxed()),
+        tokio::spawn(finish_bootstrap(inner.clone()).boxed()),
+        tokio::spawn(gather_members(inner.clone()).boxed()),
     ]
 }
 

@@ -8,6 +8,7 @@ use crate::content::keys::{KeyEntry, check_key, check_value};
 use crate::errors::CatalogError;
 use crate::handle::Inner;
 use crate::link::{CatalogCall, CatalogReply, LIST_BYTES_MAX, LIST_MAX, WATCH_MAX};
+use futures_util::future::BoxFuture;
 use skein_model::{HostId, Value};
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
@@ -31,40 +32,44 @@ pub enum Freshness {
 
 impl Catalog {
     /// Reads a key. Returns `None` if the key is absent.
-    pub async fn get_key(
-        &self,
-        key: &str,
+    pub fn get_key<'a>(
+        &'a self,
+        key: &'a str,
         freshness: Freshness,
         deadline: Instant,
-    ) -> Result<Option<KeyEntry>, CatalogError> {
-        check_key(key)?;
-        let ask = CatalogCall::Get { key: key.to_owned(), fresh: freshness == Freshness::Linearizable };
-        match self.inner.read_keys(ask, freshness, deadline).await? {
-            CatalogReply::Key(entry) => Ok(entry),
-            _ => Err(odd_answer()),
-        }
+    ) -> BoxFuture<'a, Result<Option<KeyEntry>, CatalogError>> {
+        Box::pin(async move {
+            check_key(key)?;
+            let ask = CatalogCall::Get { key: key.to_owned(), fresh: freshness == Freshness::Linearizable };
+            match self.inner.read_keys(ask, freshness, deadline).await? {
+                CatalogReply::Key(entry) => Ok(entry),
+                _ => Err(odd_answer()),
+            }
+        })
     }
 
     /// Lists up to `max` keys that begin with `prefix` and sort after `after`, in byte order. Fewer
     /// keys may be returned even if more remain; only an empty list marks the end.
-    pub async fn list_keys(
-        &self,
-        prefix: &str,
-        after: Option<&str>,
+    pub fn list_keys<'a>(
+        &'a self,
+        prefix: &'a str,
+        after: Option<&'a str>,
         max: usize,
         freshness: Freshness,
         deadline: Instant,
-    ) -> Result<Vec<(String, KeyEntry)>, CatalogError> {
-        let ask = CatalogCall::List {
-            prefix: prefix.to_owned(),
-            after: after.map(str::to_owned),
-            max,
-            fresh: freshness == Freshness::Linearizable,
-        };
-        match self.inner.read_keys(ask, freshness, deadline).await? {
-            CatalogReply::Keys(keys) => Ok(keys),
-            _ => Err(odd_answer()),
-        }
+    ) -> BoxFuture<'a, Result<Vec<(String, KeyEntry)>, CatalogError>> {
+        Box::pin(async move {
+            let ask = CatalogCall::List {
+                prefix: prefix.to_owned(),
+                after: after.map(str::to_owned),
+                max,
+                fresh: freshness == Freshness::Linearizable,
+            };
+            match self.inner.read_keys(ask, freshness, deadline).await? {
+                CatalogReply::Keys(keys) => Ok(keys),
+                _ => Err(odd_answer()),
+            }
+        })
     }
 
     /// Waits until a key's version differs from `version`, then returns its value. Version 0 means
@@ -72,67 +77,75 @@ impl Catalog {
     ///
     /// A member that is behind `version` first waits until it has caught up. Several changes may be
     /// reported as a single change.
-    pub async fn watch_key(
-        &self,
-        key: &str,
+    pub fn watch_key<'a>(
+        &'a self,
+        key: &'a str,
         version: u64,
         wait: Duration,
-    ) -> Result<Option<KeyEntry>, CatalogError> {
-        check_key(key)?;
-        let until = Instant::now() + wait.min(WATCH_MAX);
-        for turn in 0.. {
-            let began = Instant::now();
-            let left = until.saturating_duration_since(began);
-            // Switch members periodically, because a member may be partitioned from the others
-            // without knowing it.
-            let ask = CatalogCall::Watch { key: key.to_owned(), version, wait: left.min(WATCH_TURN) };
-            match self.inner.read_members(ask, turn, until + TIMEOUT).await? {
-                CatalogReply::Key(entry) => {
-                    let changed = entry.as_ref().map_or(0, |entry| entry.version) != version;
-                    if changed || until <= Instant::now() {
-                        return Ok(entry);
+    ) -> BoxFuture<'a, Result<Option<KeyEntry>, CatalogError>> {
+        Box::pin(async move {
+            check_key(key)?;
+            let until = Instant::now() + wait.min(WATCH_MAX);
+            for turn in 0.. {
+                let began = Instant::now();
+                let left = until.saturating_duration_since(began);
+                // Switch members periodically, because a member may be partitioned from the others
+                // without knowing it.
+                let ask = CatalogCall::Watch { key: key.to_owned(), version, wait: left.min(WATCH_TURN) };
+                match self.inner.read_members(ask, turn, until + TIMEOUT).await? {
+                    CatalogReply::Key(entry) => {
+                        let changed = entry.as_ref().map_or(0, |entry| entry.version) != version;
+                        if changed || until <= Instant::now() {
+                            return Ok(entry);
+                        }
+                        // The member responded early, because its replica is closing.
+                        if began.elapsed() < WATCH_TURN.min(left) {
+                            tokio::time::sleep(PAUSE).await;
+                        }
                     }
-                    // The member responded early, because its replica is closing.
-                    if began.elapsed() < WATCH_TURN.min(left) {
-                        tokio::time::sleep(PAUSE).await;
-                    }
+                    _ => return Err(odd_answer()),
                 }
-                _ => return Err(odd_answer()),
             }
-        }
-        Err(odd_answer())
+            Err(odd_answer())
+        })
     }
 
     /// Returns the recent changes that users made to the cell, oldest first.
-    pub async fn audit(&self, deadline: Instant) -> Result<Vec<AuditRecord>, CatalogError> {
-        match self.inner.read_keys(CatalogCall::Audit, Freshness::Linearizable, deadline).await? {
-            CatalogReply::Audit(records) => Ok(records),
-            _ => Err(odd_answer()),
-        }
+    pub fn audit(&self, deadline: Instant) -> BoxFuture<'_, Result<Vec<AuditRecord>, CatalogError>> {
+        Box::pin(async move {
+            match self.inner.read_keys(CatalogCall::Audit, Freshness::Linearizable, deadline).await? {
+                CatalogReply::Audit(records) => Ok(records),
+                _ => Err(odd_answer()),
+            }
+        })
     }
 
     /// Writes a key. The outcome contains the key's new version.
-    pub async fn put_key(
-        &self,
-        key: &str,
+    pub fn put_key<'a>(
+        &'a self,
+        key: &'a str,
         value: Value,
         expect: KeyExpect,
         deadline: Instant,
-    ) -> Result<Outcome, CatalogError> {
-        check_key(key)?;
-        check_value(&value)?;
-        self.change(Command::PutKey { key: key.to_owned(), value, expect }, deadline).await
+    ) -> BoxFuture<'a, Result<Outcome, CatalogError>> {
+        Box::pin(async move {
+            check_key(key)?;
+            check_value(&value)?;
+            self.change(Command::PutKey { key: key.to_owned(), value, expect }, deadline).await
+        })
     }
 
     /// Removes a key. The outcome indicates whether the key existed.
-    pub async fn delete_key(
-        &self,
-        key: &str,
+    pub fn delete_key<'a>(
+        &'a self,
+        key: &'a str,
         expect: KeyExpect,
         deadline: Instant,
-    ) -> Result<Outcome, CatalogError> {
-        check_key(key)?;
-        self.change(Command::DeleteKey { key: key.to_owned(), expect }, deadline).await
+    ) -> BoxFuture<'a, Result<Outcome, CatalogError>> {
+        Box::pin(async move {
+            check_key(key)?;
+            self.change(Command::DeleteKey { key: key.to_owned(), expect }, deadline).await
+        })
     }
 }
 

@@ -154,13 +154,15 @@ impl Admin {
     }
 
     /// Returns the record for a dropped table, if the table can still be restored.
-    pub async fn dropped_table(
+    pub fn dropped_table(
         &self,
         table: TableId,
         deadline: Instant,
-    ) -> Result<Option<DroppedTable>, RequestError> {
-        let read = self.read_boxed(DROPPED_TABLES, DroppedTable::key(table), None, deadline).await?;
-        read.value.map(|value| DroppedTable::decode(read.time, &value)).transpose()
+    ) -> BoxFuture<'_, Result<Option<DroppedTable>, RequestError>> {
+        Box::pin(async move {
+            let read = self.read_boxed(DROPPED_TABLES, DroppedTable::key(table), None, deadline).await?;
+            read.value.map(|value| DroppedTable::decode(read.time, &value)).transpose()
+        })
     }
 
     /// The record that would be kept if the table were dropped now.

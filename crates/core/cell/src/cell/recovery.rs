@@ -8,6 +8,7 @@ use crate::cell::Admin;
 use crate::peer::recovery::{PeerSurvey, RecoveryStep, SurveyedReplica};
 use crate::rules::wire::{self, Service};
 use bytes::Bytes;
+use futures_util::FutureExt;
 use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
 use skein_api::recovery::{GroupRecovery, RecoveryAction, RecoveryPlan, ReplicaCondition};
@@ -274,7 +275,7 @@ impl Admin {
         if host == self.host() {
             // A separate task completes the step even if the operator's request is dropped.
             let peer = self.peer.clone();
-            let step = tokio::spawn(async move { peer.recovery_step(body).await });
+            let step = tokio::spawn(async move { peer.recovery_step(body).await }.boxed());
             let done = tokio::time::timeout_at(deadline, step).await.map_err(|e| failed(e.to_string()))?;
             return done.map_err(|e| failed(e.to_string()))?.map_err(failed);
         }

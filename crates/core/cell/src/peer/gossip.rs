@@ -11,6 +11,7 @@ use crate::peer::gossip::hail::Hails;
 use crate::peer::gossip::memory::{BOOK_MAX, Memory};
 use crate::peer::stopping::stopped;
 use bytes::Bytes;
+use futures_util::FutureExt;
 use rand::SeedableRng;
 use rand::rngs::Xoshiro256PlusPlus;
 use skein_gossip::health::Reach;
@@ -229,7 +230,7 @@ impl Gossip {
             queries: queries::OpenQueries::default(),
             out: Outbox::default(),
         };
-        Ok((tokio::spawn(driver.run(inbox.0, setup.stopping)), draining))
+        Ok((tokio::spawn(driver.run(inbox.0, setup.stopping).boxed()), draining))
     }
 
     /// The known node attributes of other peers. The receiver can wait for changes.
@@ -410,14 +411,17 @@ impl Driver {
         }
         for (host, name) in names {
             let shared = self.shared.clone();
-            tokio::spawn(async move {
-                let found = tokio::net::lookup_host(&name).await;
-                let addrs =
-                    found.map(|addrs| addrs.take(hail::ADDRS_MAX).collect()).map_err(|e| e.to_string());
-                // It is safe to drop the result if the inbox is full, because the name will soon be
-                // resolved again.
-                let _ = shared.events.try_send(Event::Resolved { host, addrs });
-            });
+            tokio::spawn(
+                async move {
+                    let found = tokio::net::lookup_host(&name).await;
+                    let addrs =
+                        found.map(|addrs| addrs.take(hail::ADDRS_MAX).collect()).map_err(|e| e.to_string());
+                    // It is safe to drop the result if the inbox is full, because the name will soon be
+                    // resolved again.
+                    let _ = shared.events.try_send(Event::Resolved { host, addrs });
+                }
+                .boxed(),
+            );
         }
     }
 
@@ -652,16 +656,19 @@ impl Driver {
         self.memory.book = peers.map(|(host, it)| (*host, it.addr, it.http.clone())).collect();
         self.memory.names.clone_from(&self.view.names);
         let (memory, disk) = (self.memory.clone(), self.disk.clone());
-        self.remembering = Some(tokio::spawn(async move {
-            let stored = blocking(move || memory.store(&*disk)).await;
-            let error = match stored {
-                Ok(Ok(())) => return true,
-                Ok(Err(error)) => error.to_string(),
-                Err(unfinished) => unfinished.to_string(),
-            };
-            tracing::warn!(error, "cannot save the addresses of the other peers; retrying");
-            false
-        }));
+        self.remembering = Some(tokio::spawn(
+            async move {
+                let stored = blocking(move || memory.store(&*disk)).await;
+                let error = match stored {
+                    Ok(Ok(())) => return true,
+                    Ok(Err(error)) => error.to_string(),
+                    Err(unfinished) => unfinished.to_string(),
+                };
+                tracing::warn!(error, "cannot save the addresses of the other peers; retrying");
+                false
+            }
+            .boxed(),
+        ));
     }
 }
 

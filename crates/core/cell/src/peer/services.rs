@@ -6,6 +6,7 @@ use crate::peer::registry::{PeerRequest, PeerResponse};
 use crate::peer::state::PeerState;
 use crate::rules::wire::{self, AskReclaim, RowCall, RowRequest, RowResponse, Service, fail, failure};
 use bytes::Bytes;
+use futures_util::FutureExt;
 use futures_util::future::join_all;
 use serde::Serialize;
 use skein_api::status::PeerReclaim;
@@ -69,7 +70,8 @@ impl PeerState {
         });
         register(Service::Recovery, |peer, request| {
             // A separate task completes the step even if the connection breaks.
-            let step = tokio::spawn(async move { peer.recovery_step(request.body).await.map_err(refused) });
+            let step =
+                tokio::spawn(async move { peer.recovery_step(request.body).await.map_err(refused) }.boxed());
             Box::pin(async move { step.await.map_err(|error| fail(failure::NOT_READY, error))? })
         });
     }
@@ -131,20 +133,23 @@ impl PeerState {
         }
         self.catalog.group().distrust(&why);
         let cell = self.weak();
-        tokio::spawn(async move {
-            while let Some(peer) = cell.upgrade() {
-                match peer.save_missing_mark(missing, &why).await {
-                    Ok(()) => return,
-                    Err(error) => tracing::warn!(
-                        error,
-                        "cannot record that the data directory is an \
+        tokio::spawn(
+            async move {
+                while let Some(peer) = cell.upgrade() {
+                    match peer.save_missing_mark(missing, &why).await {
+                        Ok(()) => return,
+                        Err(error) => tracing::warn!(
+                            error,
+                            "cannot record that the data directory is an \
                          older copy; retrying"
-                    ),
+                        ),
+                    }
+                    drop(peer);
+                    tokio::time::sleep(Duration::from_secs(1)).await;
                 }
-                drop(peer);
-                tokio::time::sleep(Duration::from_secs(1)).await;
             }
-        });
+            .boxed(),
+        );
     }
 
     async fn save_missing_mark(&self, missing: Mark, why: &str) -> Result<(), String> {

@@ -15,6 +15,7 @@ use crate::peer::jobs::JobReport;
 use crate::peer::state::PeerState;
 use crate::tasks::handover::transfer_to_first;
 use crate::tasks::runner::{Job, JobResult, Next};
+use futures_util::FutureExt;
 use skein_api::alerts::AlertKind;
 use skein_model::{HostId, RaftGroupId};
 use skein_raft::{CommitWait, RaftGroupStatus, ReplicaAddr};
@@ -250,22 +251,28 @@ impl PeerState {
             let transferees = transferees(&cohort.status(), cohort.others_suffice(), preferred);
             if !transferees.is_empty() {
                 leaving.insert(group);
-                handovers.spawn(async move {
-                    if transfer_to_first(transferees, |store| cohort.transfer(store)).await {
-                        metrics::counter!("skein_handovers_total").increment(1);
+                handovers.spawn(
+                    async move {
+                        if transfer_to_first(transferees, |store| cohort.transfer(store)).await {
+                            metrics::counter!("skein_handovers_total").increment(1);
+                        }
+                        group
                     }
-                    group
-                });
+                    .boxed(),
+                );
             }
         }
         if status.leading && !leaving.contains(&RaftGroupId::CATALOG) {
             let transferees = transferees(&status, catalog.others_suffice(), None);
             if !transferees.is_empty() {
                 leaving.insert(RaftGroupId::CATALOG);
-                handovers.spawn(async move {
-                    transfer_to_first(transferees, |store| catalog.transfer(store)).await;
-                    RaftGroupId::CATALOG
-                });
+                handovers.spawn(
+                    async move {
+                        transfer_to_first(transferees, |store| catalog.transfer(store)).await;
+                        RaftGroupId::CATALOG
+                    }
+                    .boxed(),
+                );
             }
         }
     }

@@ -141,7 +141,7 @@ impl PeerState {
         let (peer, report) = (self.weak(), self.jobs.add(status, self.clocks.reader()));
         let runner =
             Runner { job, name, placement, on_stop, peer, report, retry: RETRY, failing_since: None };
-        locked(&self.tasks).push(tokio::spawn(runner.supervise(self.stopping.subscribe())));
+        locked(&self.tasks).push(tokio::spawn(runner.supervise(self.stopping.subscribe()).boxed()));
     }
 }
 

@@ -14,6 +14,7 @@ use crate::peer::state::PeerState;
 use crate::rules::api::TxStatus;
 use crate::rules::wire::{RowRequest, RowResponse};
 use crate::tasks::transactions::{Settle, place_of, settle_all};
+use futures_util::FutureExt;
 use futures_util::future::join_all;
 use skein_cohort::coordinator::{Conclusion, conclude};
 use skein_cohort::two_phase::{TxRequest, TxState};
@@ -377,5 +378,5 @@ pub(crate) fn begin(
     cohort: &Cohort,
     stopping: watch::Receiver<bool>,
 ) {
-    tokio::spawn(run(cell, group, cohort.watch_undecided(), stopping));
+    tokio::spawn(run(cell, group, cohort.watch_undecided(), stopping).boxed());
 }

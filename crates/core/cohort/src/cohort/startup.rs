@@ -8,6 +8,7 @@ use crate::replica::replica_id::Beginning;
 use crate::replica::rows_machine::RowsMachine;
 use crate::replica::shared::{Shared, WallClock};
 use crate::rules::error::RequestError;
+use futures_util::FutureExt;
 use skein_model::{RaftGroupId, ReplicaId, splitmix};
 use skein_raft::{Failure, Group, GroupOptions, Peers, ReplicaAddr, SuspendClock, Throttle, Timing};
 use skein_storage::blocking;
@@ -131,7 +132,7 @@ impl Cohort {
         };
         let opened = Group::open(options.log.clone(), Arc::new(machine), group_options).await;
         let group = opened.map_err(|e| shared.failure().unwrap_or_else(|| e.into()))?;
-        tokio::spawn(follow_room(group.waits_for_room(), shared.clone()));
+        tokio::spawn(follow_room(group.waits_for_room(), shared.clone()).boxed());
         let (requests, receiver) = mpsc::channel(options.waiting_max.max(1));
         let proposer = Proposer {
             shared: shared.clone(),
@@ -148,7 +149,7 @@ impl Cohort {
             entry_transactions: metrics::histogram!("skein_entry_transactions"),
             entries: metrics::counter!("skein_entries_total"),
         };
-        tokio::spawn(proposer.run(receiver));
+        tokio::spawn(proposer.run(receiver).boxed());
         let CohortOptions { drives, log, waiting_max, queue_max, throttle, .. } = options;
         let relocating = false.into();
         let look_ups = options.look_ups;

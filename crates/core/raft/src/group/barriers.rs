@@ -3,6 +3,7 @@
 
 use super::{Group, GroupError};
 use crate::machine::Machine;
+use futures_util::FutureExt;
 use skein_model::locked;
 use std::sync::Mutex;
 use tokio::sync::watch;
@@ -35,17 +36,20 @@ impl<M: Machine> Group<M> {
     fn ask_next(&self) -> watch::Receiver<Answer> {
         let (sender, response) = watch::channel(None);
         let group = self.clone();
-        tokio::spawn(async move {
-            let barriers = &group.inner.barriers;
-            let _one_at_a_time = barriers.under_way.lock().await;
-            // This barrier does not cover readers that arrive later, so they must wait for the next
-            // one.
-            locked(&barriers.next).take();
-            // Use a timeout, because a full disk can delay applying acknowledged entries, and this
-            // barrier would block other readers for the whole delay.
-            let asked = tokio::time::timeout(2 * group.inner.timing.lease, group.read_barrier()).await;
-            sender.send_replace(asked.ok());
-        });
+        tokio::spawn(
+            async move {
+                let barriers = &group.inner.barriers;
+                let _one_at_a_time = barriers.under_way.lock().await;
+                // This barrier does not cover readers that arrive later, so they must wait for the next
+                // one.
+                locked(&barriers.next).take();
+                // Use a timeout, because a full disk can delay applying acknowledged entries, and this
+                // barrier would block other readers for the whole delay.
+                let asked = tokio::time::timeout(2 * group.inner.timing.lease, group.read_barrier()).await;
+                sender.send_replace(asked.ok());
+            }
+            .boxed(),
+        );
         response
     }
 }

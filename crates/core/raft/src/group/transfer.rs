@@ -5,6 +5,7 @@ use crate::core::CommitWait;
 use crate::core::{Core, NotTaken};
 use crate::machine::Machine;
 use crate::peers::ReplicaAddr;
+use futures_util::FutureExt;
 use skein_model::{ReplicaId, StoreId};
 use std::time::Duration;
 use tokio::time::Instant;
@@ -27,7 +28,7 @@ impl<M: Machine> Group<M> {
     /// begun.
     pub async fn transfer(&self, to: StoreId) -> Result<(), GroupError> {
         let group = self.clone();
-        let done = tokio::spawn(async move { group.hand_over(to).await });
+        let done = tokio::spawn(async move { group.hand_over(to).await }.boxed());
         match done.await {
             Ok(done) => done,
             Err(error) => {

@@ -8,6 +8,7 @@ use crate::machine::{Machine, MachineError, Staging};
 use crate::peers::PeerError;
 use crate::types::Member;
 use bytes::Bytes;
+use futures_util::FutureExt;
 use futures_util::StreamExt;
 use skein_model::locked;
 use std::sync::{Arc, Mutex};
@@ -103,7 +104,7 @@ impl Inbound {
                     let receiver =
                         Receiver { install, from, engine, machine, received, staging, failed, sender };
                     // Replacing the current transfer drops it and its data.
-                    let task = tokio::spawn(receiver.run());
+                    let task = tokio::spawn(receiver.run().boxed());
                     *current = Some(Current { from, snapshot, term, state: state.clone(), task });
                     state
                 }
@@ -157,10 +158,13 @@ impl<M: Machine> Receiver<M> {
         // The staging runs in its own task, so that it completes even if this task is aborted. The
         // next transfer waits for it.
         let (staging, machine) = (self.staging.clone(), self.machine.clone());
-        let begun = tokio::spawn(async move {
-            let alone = staging.lock_owned().await;
-            (alone, machine.stage().await)
-        });
+        let begun = tokio::spawn(
+            async move {
+                let alone = staging.lock_owned().await;
+                (alone, machine.stage().await)
+            }
+            .boxed(),
+        );
         let (alone, staged) = begun.await.map_err(|e| e.to_string())?;
         let mut staged = staged.map_err(|e| e.to_string())?;
         let mut position = Bytes::new();

@@ -9,6 +9,7 @@ use serde_json::{Value, json};
 use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpStream;
+use std::path::Path;
 use std::process::Output;
 
 const APP: &str = r#"
@@ -17,6 +18,11 @@ const note = (change, db) => { db.put("seen", `${change.table}-${change.key}`, c
 export function brief(change, db) { note(change, db) }
 export function shared(change, db) { note(change, db) }
 "#;
+
+/// Starts a single server. Its log is sparse, because a long run starts thousands of servers.
+pub fn start_server(flags: &[&str], dir: &Path) -> Server {
+    Server::start(&[&["--solo", "--sparse-log"], flags].concat(), dir)
+}
 
 pub struct Cells {
     pub main: Server,
@@ -44,8 +50,8 @@ impl Cells {
         );
         let [main, copy] = [("main", "0xA1"), ("copy", "0xA2")].map(|(name, id)| {
             let any = format!("{}:0", own_loopback());
-            let flags = ["--solo", "--init", "--cell", id, "--http-addr", &any, "--admin-addr", &any];
-            let server = Server::start(&flags, &scratch.path().join(name));
+            let flags = ["--init", "--cell", id, "--http-addr", &any, "--admin-addr", &any];
+            let server = start_server(&flags, &scratch.path().join(name));
             assert_eq!(ask(&server.admin, "PUT", "/admin/schema", &[], schema.as_bytes()).status, 200);
             server
         });
@@ -185,7 +191,7 @@ impl Cells {
                 .success()
         );
         self.main.wait();
-        let flags = ["--solo", "--http-addr", &self.main.http, "--admin-addr", &self.main.admin];
-        (self.main, self.connection) = (Server::start(&flags, &self.scratch.path().join("main")), None);
+        let flags = ["--http-addr", &self.main.http, "--admin-addr", &self.main.admin];
+        (self.main, self.connection) = (start_server(&flags, &self.scratch.path().join("main")), None);
     }
 }

@@ -1,12 +1,12 @@
 //! Runs each step on the real cells and on the model, and compares what can be read afterwards.
 
-use super::cells::Cells;
+use super::cells::{Cells, start_server};
 use super::reference::{
     Body, Expiry, Key, LARGE_BYTES, Model, ON_DISK, Op, Row, Rows, SECOND, Table, Ttl, Write,
 };
 use super::steps::{KEYS, Step};
 use crate::support::wire::{Reply, ask};
-use crate::support::{Server, said, within};
+use crate::support::{said, within};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
@@ -507,7 +507,7 @@ impl Run {
         let path = dir.path().join("restored");
         self.cells.succeed(&["backup", "create", "backups"]);
         self.cells.succeed(&["restore", "backups", path.to_str().unwrap(), "--without", "users"]);
-        let server = Server::start(&["--solo"], &path);
+        let server = start_server(&[], &path);
         let get = |target: &str| {
             within(|| Some(ask(&server.http, "GET", target, &[], b"")).filter(|it| it.status != 503))
         };

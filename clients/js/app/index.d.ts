@@ -127,16 +127,28 @@ export interface FetchResponse<T = unknown> {
 /** The body of a transactional step, which cannot be `async`. */
 export type Transaction<T> = (db: Db) => T extends PromiseLike<unknown> ? never : T;
 
+/** A value after a round trip through JSON. */
+export type JsonForm<T> = T extends Date | Uint8Array
+  ? string
+  : T extends string | number | boolean
+    ? T
+    : T extends object
+      ? { [K in keyof T]: JsonForm<T[K]> }
+      : T;
+
+/** The recorded result of a step. A `Date` becomes text, and bytes within JSON become Base64. */
+export type Recorded<T> = T extends Uint8Array ? T : JsonForm<T>;
+
 /** A workflow: the second argument of an `async` function. */
 export interface Flow extends Context {
   /**
    * Runs `f` until it succeeds, and records its result, which must be JSON or bytes. Rejects with
    * `StepFailed` after the last attempt, or with a `Refusal` if `f` calls `refuse`.
    */
-  step<T>(name: string, f: () => T | PromiseLike<T>, options?: RetryOptions): Promise<T>;
+  step<T>(name: string, f: () => T | PromiseLike<T>, options?: RetryOptions): Promise<Recorded<T>>;
   /** Runs a transaction as a step. */
-  transaction<T>(name: string, f: Transaction<T>, options?: RetryOptions): Promise<T>;
-  transaction<T>(f: Transaction<T>, options?: RetryOptions): Promise<T>;
+  transaction<T>(name: string, f: Transaction<T>, options?: RetryOptions): Promise<Recorded<T>>;
+  transaction<T>(f: Transaction<T>, options?: RetryOptions): Promise<Recorded<T>>;
   /** Sends an HTTP request to a host in `allow.fetch`. Allowed only within `step`. */
   fetch<T = unknown>(
     url: string | { href: string },

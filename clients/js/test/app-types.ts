@@ -38,3 +38,10 @@ export async function ship(change: Change<{ n: number }>, flow: Flow): Promise<n
   const label = await flow.step("label", () => flow.fetch<number>(new URL("https://post.example")));
   return label.body + (left ?? 0);
 }
+
+export async function recorded(_: unknown, flow: Flow): Promise<[string, number, Uint8Array]> {
+  const result = await flow.step("a", () => ({ at: new Date(0), counts: [1] as [number] }));
+  // @ts-expect-error: a recorded Date is text
+  result.at.getTime();
+  return [result.at, result.counts[0], await flow.transaction(() => new Uint8Array(1))];
+}

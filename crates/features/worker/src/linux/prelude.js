@@ -14,7 +14,7 @@ let run // the running workflow
 let ahead = {} // responses that came with the call and are still valid
 const uncaught = new Map() // rejected promises without a handler, with their reasons and steps
 const bugs = new WeakSet() // errors for requests that the host found invalid
-let isEncodingRow = false
+let isEncoding = false // whether `json` is running
 
 // ---- Values and keys
 
@@ -23,31 +23,55 @@ function instant(date) {
   return date.toISOString().replace("Z", "000Z")
 }
 
-/** Like `pack`, for a row's value. Other JSON keeps the standard form of a Date. */
+/** A replacer that rejects what `JSON.stringify` would silently turn into null or {}. */
+function rejectLossy(field, value) {
+  const isOpaque = value instanceof Map || value instanceof Set || value instanceof Promise
+  if (!isOpaque && (typeof value !== "number" || Number.isFinite(value))) return value
+  const what = isOpaque ? `a ${value[Symbol.toStringTag]}` : value
+  throw new TypeError(`${what}${field && ` in the field "${field}"`} has no JSON form`)
+}
+
+/** A replacer that rejects an integer that may have been rounded when its row or input was read. */
+function rejectRounded(field, value) {
+  if (!Number.isInteger(value) || Number.isSafeInteger(value) || Math.abs(value) >= 1e21) return value
+  const where = field && ` in the field "${field}"`
+  throw new RangeError(`${value}${where} exceeds 53 bits and may have been rounded; store it as a string`)
+}
+
+/** Like `pack`, for a row's value. */
 function packRow(value, contentType) {
-  isEncodingRow = true
-  try {
-    return pack(value, contentType)
-  } finally {
-    isEncodingRow = false
-  }
+  const members = pack(value, contentType)
+  if (/[:,[-](9|\d\d)\d{15}/.test(members)) stringify(value, rejectRounded)
+  return members
 }
 
 /** Encodes a value as JSON fields. */
-function pack(value, contentType) {
+function pack(value, contentType, encode = json) {
   let base64
   if (value instanceof Uint8Array) {
     base64 = value.toBase64()
     contentType ??= value.contentType
   } else if (contentType !== undefined) {
-    base64 = native.encodeText(typeof value === "string" ? value : json(value))
-  } else return `"value":${json(value)}`
+    base64 = native.encodeText(typeof value === "string" ? value : encode(value))
+  } else return `"value":${encode(value)}`
   return `"base64":"${base64}"${optional("contentType", contentType)}`
 }
 
+/** Encodes a value that may end up in a row, so a Date gets the form that indexes expect. */
 function json(value) {
+  isEncoding = true
+  try {
+    return standardJson(value)
+  } finally {
+    isEncoding = false
+  }
+}
+
+function standardJson(value) {
   const text = stringify(value)
   if (text === undefined) throw new TypeError(`a value must be JSON or bytes, not ${typeof value}`)
+  // A replacer is slow, so it runs only if something may have been lost.
+  if (text.includes("null") || text.includes("{}")) stringify(value, rejectLossy)
   return text
 }
 
@@ -66,10 +90,14 @@ function optionalOfType(type, name, value) {
   throw new TypeError(`${name} must be a ${type}, not ${show(value)}`)
 }
 
+function isPlainObject(value) {
+  return Object.prototype.toString.call(value) === "[object Object]"
+}
+
 /** Rejects options other than the `known` ones, which would have no effect. */
 function checkOptions(options, ...known) {
   if (options == null) return
-  const unknown = typeof options === "object" ? Object.keys(options).find(it => !known.includes(it)) : options
+  const unknown = isPlainObject(options) ? Object.keys(options).find(it => !known.includes(it)) : options
   if (unknown !== undefined) {
     throw new TypeError(`unknown option ${show(unknown)}; the options are {${known.join(", ")}}`)
   }
@@ -254,7 +282,7 @@ class Db {
   query(table, index, options) {
     check(this)
     if (arguments.length < 3) options = {}
-    if (Object.prototype.toString.call(options) !== "[object Object]") {
+    if (!isPlainObject(options)) {
       throw new TypeError("the options of db.query must be an object such as {is: value}")
     }
     checkOptions(options, "is", "from", "to", "limit", "reverse", "phantoms")
@@ -480,11 +508,11 @@ class Flow {
       const plain = typeof body === "string" ? "text/plain; charset=utf-8" : undefined
       members += body?.[Symbol.toStringTag] === "URLSearchParams"
         ? `,${pack(`${body}`, named?.[1] ?? "application/x-www-form-urlencoded")}`
-        : `,${pack(body, named?.[1] ?? plain)}`
+        : `,${pack(body, named?.[1] ?? plain, standardJson)}`
     }
     const response = send(`"fetch":{${members}}`)
     const ok = response.status >= 200 && response.status < 300
-    if (!ok && !response.invalid) run.step.fetchFailed = true
+    run.step.fetchFailed = !ok && !response.invalid
     succeeded(response, response.invalid)
     const content = response.text ?? unpack(response)
     return { __proto__: RESPONSE, status: response.status, ok, headers: response.headers, body: content }
@@ -582,7 +610,7 @@ export function connect(functions) {
   }
   const { toJSON } = Date.prototype
   Date.prototype.toJSON = function () {
-    return isEncodingRow ? instant(this) : toJSON.call(this)
+    return isEncoding ? instant(this) : toJSON.call(this)
   }
   // Otherwise bytes within JSON would become an object with a field for each byte.
   Object.defineProperty(Uint8Array.prototype, "toJSON", {
@@ -603,6 +631,9 @@ export function describe(module) {
   const on = Object.create(null), workflows = []
   for (const [name, f] of Object.entries(module)) {
     if (typeof f !== "function") continue
+    if (f[Symbol.toStringTag]?.endsWith("GeneratorFunction")) {
+      throw new TypeError(`${name} is a generator; a handler must be a plain or async function`)
+    }
     const isWorkflow = f[Symbol.toStringTag] === "AsyncFunction"
     handlers.set(name, { f, isWorkflow })
     on[name] = []
@@ -670,10 +701,10 @@ function throwUncaught(step) {
 
 /** Whether the exception that ends a call is a programming error, which a retry will not cure. */
 export function isBug(error) {
+  if (bugs.has(error) || error instanceof ReferenceError) return true
   // Code that expects a successful response often throws a TypeError during an outage.
   if (run?.step?.fetchFailed) return false
-  const types = [TypeError, ReferenceError, RangeError, SyntaxError, URIError, DOMException]
-  return bugs.has(error) || types.some(it => error instanceof it)
+  return [TypeError, RangeError, SyntaxError, URIError, DOMException].some(it => error instanceof it)
 }
 
 /** Ends a call. */

@@ -42,7 +42,7 @@ fn operations_run_in_the_order_in_which_they_were_invoked() {
         return all.slice(2)"#,
     );
     assert_eq!(worker.call("f", json!(0)), json!({"step": "a"}));
-    assert_eq!(worker.round_trip(json!({})), json!({"done": {"value": "1970-01-01T00:00:00.000Z"}}));
+    assert_eq!(worker.round_trip(json!({})), json!({"done": {"value": "1970-01-01T00:00:00.000000Z"}}));
     assert_eq!(worker.round_trip(json!({})), json!({"sleep": "3d"}));
     assert_eq!(worker.round_trip(json!({})), json!({"call": {"name": "x@one", "key": "k", "value": 1}}));
     worker.round_trip(json!({"replies": [{"value": 1}]}));
@@ -135,6 +135,22 @@ fn a_workflow_can_compensate_for_a_recorded_failure() {
         assert_eq!(worker.round_trip(json!({})), json!({"step": "undo"}));
         assert_eq!(worker.round_trip(json!({})), json!({"done": {"value": seen}}));
         assert_eq!(worker.round_trip(json!({})), json!({}));
+    }
+}
+
+#[test]
+fn only_a_failure_of_the_latest_request_excuses_a_type_error() {
+    for (statuses, mistake, is_bug) in
+        [([200, 503], "null.x", false), ([404, 200], "null.x", true), ([200, 503], "typo", true)]
+    {
+        let mut worker = workflow(&format!(
+            "await flow.step('s', async () => {{ await flow.fetch('a'); await flow.fetch('b'); {mistake} }})"
+        ));
+        worker.call("f", json!(0));
+        worker.round_trip(json!({}));
+        let [_, report] = statuses.map(|status| worker.round_trip(json!({"status": status})));
+        assert_error(&report, "shop.js:2:");
+        assert_eq!(report["bug"] == true, is_bug, "{statuses:?} {mistake}");
     }
 }
 

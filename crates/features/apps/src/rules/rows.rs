@@ -92,6 +92,11 @@ pub(crate) fn number_of(parts: &[&[u8]]) -> u128 {
     digest(parts)[..16].iter().fold(0, |number, byte| number << 8 | u128::from(*byte))
 }
 
+/// A digest of a request's method and URL. It omits the query, which may hold a short-lived token.
+pub(crate) fn endpoint(method: &str, url: &str) -> u128 {
+    number_of(&[method.as_bytes(), url.split_once('?').map_or(url, |(path, _)| path).as_bytes()])
+}
+
 /// The input to a handler.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Input {
@@ -304,9 +309,15 @@ impl Event {
 
     /// The `Idempotency-Key` for a request of the running step. It depends on the step's name, not
     /// its position, because a dead letter may be retried with code that has additional steps.
-    pub(crate) fn idempotency_key(&self, step: &str, request: usize) -> String {
+    ///
+    /// `endpoints` has the [`endpoint`] of each request in this attempt, ending with this request.
+    /// Requests are numbered per endpoint, because a retry may skip some of them.
+    pub(crate) fn idempotency_key(&self, step: &str, endpoints: &[u128]) -> String {
         let earlier = self.flow.steps.iter().filter(|it| it.name == step).count();
-        format!("{:032x}-{earlier}-{request}", number_of(&[&self.seed().to_le_bytes(), step.as_bytes()]))
+        let endpoint = endpoints.last().copied().unwrap_or_default();
+        let request = endpoints.iter().filter(|it| **it == endpoint).count();
+        let id = number_of(&[&self.seed().to_le_bytes(), step.as_bytes(), &endpoint.to_le_bytes()]);
+        format!("{id:032x}-{earlier}-{request}")
     }
 
     pub(crate) fn seed(&self) -> u128 {
@@ -524,13 +535,24 @@ mod tests {
     }
 
     #[test]
+    fn an_idempotency_key_survives_the_omission_of_requests_to_other_endpoints() {
+        let event = Event::new(EventKey::default(), Input::Tick(None), None);
+        let key = |urls: &[&str]| {
+            event.idempotency_key("pay", &Vec::from_iter(urls.iter().map(|url| endpoint("POST", url))))
+        };
+        assert_eq!(key(&["/create", "/charge?token=1"]), key(&["/charge?token=2"]));
+        assert_ne!(key(&["/create"]), key(&["/charge"]));
+        assert_ne!(key(&["/charge"]), key(&["/charge", "/charge"]));
+    }
+
+    #[test]
     fn an_idempotency_key_survives_the_insertion_of_other_steps() {
         let key = |finished: &[&str], step| {
             let mut event = Event::new(EventKey::default(), Input::Tick(None), None);
             let (time, response, has_failed) = Default::default();
             let blank = Step { name: String::new(), time, response, has_failed };
             event.flow.steps.extend(finished.iter().map(|it| Step { name: it.to_string(), ..blank.clone() }));
-            event.idempotency_key(step, 1)
+            event.idempotency_key(step, &[1])
         };
         assert_eq!(key(&[], "pay"), key(&["now"], "pay"));
         assert_ne!(key(&[], "pay"), key(&[], "now"));

@@ -10,7 +10,7 @@ use super::draft::{Draft, Emitted};
 use crate::rules::error::AppError;
 use crate::rules::manifest::{Listener, addressed, check_callable};
 use crate::rules::protocol::{Call, check_data};
-use crate::rules::rows::{Due, Ending, RunHead, RunId, RunPlace, Sender, later, number_of};
+use crate::rules::rows::{Due, Ending, RunHead, RunId, RunPlace, Sender, encode, later, number_of};
 use crate::workers::Waiter;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
@@ -20,7 +20,7 @@ use skein_model::access::{Caller, UserNumber};
 use skein_model::apps::App;
 use skein_model::planted::{self, Bug};
 use skein_model::system_tables::APP_RUNS;
-use skein_model::{Expect, RowOp, TxClock, TxId, Value, locked};
+use skein_model::{Expect, RowOp, TxClock, TxId, Value, locked, row_hash};
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex};
@@ -121,8 +121,13 @@ impl RoutedCall {
     }
 
     fn head(&self, events: usize) -> RunHead {
-        let CallRequest { app, name, data, user, id, .. } = &self.request;
-        let fingerprint = id.as_ref().map_or(0, |_| number_of(&[name.as_bytes(), &data.bytes]) as u64);
+        let CallRequest { app, name, data, user, id, mode, .. } = &self.request;
+        let fingerprint = id.as_ref().map_or(0, |_| match mode {
+            CallMode::Queued { due: Some(due), .. } => {
+                number_of(&[name.as_bytes(), &data.bytes, &encode(due).bytes])
+            }
+            _ => number_of(&[name.as_bytes(), &data.bytes]),
+        }) as u64;
         RunHead {
             events: events as u64,
             app: app.clone(),
@@ -182,8 +187,10 @@ impl Apps {
                 Some(id) => number_of(&[app.name.as_bytes(), request.user.as_bytes(), id.as_be_bytes()]),
                 None => self.random_u128(),
             };
-            let run =
-                RunId::at(number, request.key.as_ref().map_or(number as u32, |key| self.hash_of(&app, key)));
+            let run = match &request.key {
+                Some(key) => RunId::at(number, self.hash_of_call(&app.name, key, deadline).await?),
+                None => RunId::at(number, number as u32),
+            };
             let stays_here = request.key.is_none() && !matches!(request.mode, CallMode::Queued { .. });
             let leader = self.0.cell.cohort_at(run.hash()).and_then(|(_, leader)| leader);
             let mut call = RoutedCall {
@@ -218,6 +225,19 @@ impl Apps {
                 answer => answer,
             }
         })
+    }
+
+    /// The row hash of a call's key. It is part of the run's ID, so with any substitute for a missing
+    /// table, a retried call would run again.
+    async fn hash_of_call(&self, app: &str, key: &[u8], deadline: Instant) -> Result<u32, AppError> {
+        let find = || self.key_table(&*self.known_app(app).ok()?);
+        let table = self.find_or_refresh(find, deadline).await?.ok_or_else(|| {
+            AppError::NotFound(format!(
+                "the `table` of app {app} has been renamed or dropped; restore it, or deploy the app \
+                 with the new name"
+            ))
+        })?;
+        Ok(row_hash(table, key))
     }
 
     /// Runs a call forwarded by another peer, unless that peer's access list is out of date.

@@ -11,7 +11,7 @@ use crate::rules::rows::{Due, Event, Input, RunPlace, Sender};
 use bytes::Bytes;
 use futures_util::future::{TryFutureExt as _, try_join_all};
 use skein_catalog::CatalogState;
-use skein_model::apps::EventKey;
+use skein_model::apps::{App, EventKey};
 use skein_model::index::{Index, IndexKey};
 use skein_model::planted::{self, Bug};
 use skein_model::{Expect, RowOp, TableId, TxClock, Value, WriteOp, row_hash};
@@ -170,11 +170,15 @@ impl Apps {
         Ok(true)
     }
 
-    /// The row hash for a key in an app's table.
-    pub(super) fn hash_of(&self, app: &skein_model::apps::App, key: &[u8]) -> u32 {
-        let catalog = self.0.catalog.borrow();
-        let table = app.version.manifest.table.as_deref().and_then(|name| catalog.schema.table(name));
-        row_hash(table.map_or(TableId(0), |table| table.id), key)
+    /// The table ID with which an app's keys are hashed, or `None` if its `table` does not exist.
+    pub(super) fn key_table(&self, app: &App) -> Option<TableId> {
+        let Some(name) = &app.version.manifest.table else { return Some(TableId(0)) };
+        Some(self.0.catalog.borrow().schema.table(name)?.id)
+    }
+
+    /// The row hash for the key of an event.
+    fn hash_of(&self, app: &App, key: &[u8]) -> u32 {
+        row_hash(self.key_table(app).unwrap_or(TableId(0)), key)
     }
 
     /// Returns a random hash that maps to the same cohort as `hash`, for use as a separate lane.

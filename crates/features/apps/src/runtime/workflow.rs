@@ -12,7 +12,7 @@ use crate::rules::protocol::{
 };
 use crate::rules::queue::Handled;
 use crate::rules::retry::RetryPolicy;
-use crate::rules::rows::{Event, PendingCall, Sender, Step, between, encode, number_of};
+use crate::rules::rows::{Event, PendingCall, Sender, Step, between, encode, endpoint, number_of};
 use crate::workers::Lease;
 use bytes::Bytes;
 use skein_model::apps::AppVersion;
@@ -60,8 +60,8 @@ pub(super) struct OpenStep {
     pub(super) retry: RetryPolicy,
     /// The version that the workflow keeps once the step's outcome is recorded.
     pub(super) version: Arc<AppVersion>,
-    /// The number of HTTP requests that the step has made.
-    requests: usize,
+    /// The [`endpoint`] of each HTTP request that the step has made.
+    endpoints: Vec<u128>,
 }
 
 /// The action to take after a workflow's request.
@@ -161,7 +161,8 @@ impl Apps {
             FlowQuestion::Step(_, retry) => {
                 attempt.check_storable(name.as_bytes())?;
                 let retry = RetryPolicy::new(&retry).map_err(failed)?;
-                position.open = Some(OpenStep { name, retry, version: version.clone(), requests: 0 });
+                position.open =
+                    Some(OpenStep { name, retry, version: version.clone(), endpoints: Vec::new() });
                 attempt.replies = event.flow.replies.split_off(stored.event.flow.replies.len());
                 // Keys generated in different steps are distinct, even after a replay.
                 attempt.drawn = (position.passed as u64) << 32;
@@ -252,15 +253,15 @@ impl Apps {
         if fetches.step != position.passed {
             *fetches = Fetches { step: position.passed, ..Fetches::default() };
         }
-        let Some(OpenStep { name: step, requests: number, .. }) = &mut position.open else {
+        let Some(OpenStep { name: step, endpoints, .. }) = &mut position.open else {
             return Err(Stop::Again);
         };
-        *number += 1;
         let (body, mut headers, Item { url, method, .. }) = (item.value()?, item.headers()?, item);
         let method = method.unwrap_or_else(|| if body.is_some() { "POST" } else { "GET" }.to_owned());
+        endpoints.push(endpoint(&method, &url));
         let request =
             number_of(&[method.as_bytes(), url.as_bytes(), body.as_ref().map_or(b"", |it| &it.bytes)]);
-        if let Some((sent, reply)) = fetches.answers.get(*number - 1) {
+        if let Some((sent, reply)) = fetches.answers.get(endpoints.len() - 1) {
             if *sent != request {
                 let why = "the step made a different request when it was replayed after a response; \
                      generate random numbers and timestamps in an earlier step";
@@ -268,7 +269,9 @@ impl Apps {
             }
             return Ok(Next::Response(reply.clone()));
         }
-        if FETCHES_MAX < *number || VALUE_BYTES_MAX < fetches.answers.iter().map(|it| it.1.len()).sum() {
+        if FETCHES_MAX < endpoints.len()
+            || VALUE_BYTES_MAX < fetches.answers.iter().map(|it| it.1.len()).sum()
+        {
             let why = format!(
                 "a step can make at most {FETCHES_MAX} requests and receive at most {VALUE_BYTES_MAX} \
                  bytes of responses"
@@ -277,7 +280,7 @@ impl Apps {
         }
         attempt.dismiss().await;
         if !headers.keys().any(|name| name.eq_ignore_ascii_case("idempotency-key")) {
-            headers.insert("idempotency-key".into(), event.idempotency_key(step, *number));
+            headers.insert("idempotency-key".into(), event.idempotency_key(step, endpoints));
         }
         let allowed = attempt.scope.version.manifest.fetch.clone();
         let response = self.0.platform.fetch(Fetch { url, method, headers, body, allowed }).await;

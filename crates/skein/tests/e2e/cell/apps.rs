@@ -303,6 +303,46 @@ fn two_hundred_workflows_wait_for_others_without_a_worker() {
 }
 
 #[test]
+fn a_retry_neither_runs_again_after_a_rename_nor_ignores_a_new_delay() {
+    let ground = Ground::new();
+    let peer = solo(&ground, &["t", "old"]);
+    let code = "export const table = 'old'
+        export function count(_, db) { db.put('t', 'n', (db.get('t', 'n') ?? 0) + 1) }";
+    upload(&peer, "a", code);
+    let call = |id, query| peer.ask("POST", &format!("/a@count/k{query}"), &[("Transaction-ID", id)], "");
+    assert_eq!(call("1", "").status, 204);
+    peer.command(&["table", "rename", "old", "new"]);
+    problem_saying(&call("1", ""), 404, "app-not-found", "renamed or dropped");
+    upload(&peer, "a", &code.replace("old", "new"));
+    assert_eq!((call("1", "").status, ok(peer.get("/t/n"))), (204, json!(1)));
+    assert_eq!(["?in=1d", "?in=24h", "?in=1s"].map(|query| call("2", query).status), [202, 202, 422]);
+}
+
+#[test]
+fn a_handler_cannot_store_a_value_that_json_would_change() {
+    let ground = Ground::new();
+    let peer = solo(&ground, &["t"]);
+    peer.put("/t/big", r#"{"id":9007199254740993}"#);
+    let put = |arguments| {
+        upload(&peer, "a", &format!("export function put(_, db) {{ db.put('t', 'k', {arguments}) }}"));
+        post(&peer, "/a@put", json!(0))
+    };
+    for (arguments, error) in [
+        ("5 - undefined", "NaN has no JSON form"),
+        ("{ tags: new Set([1]) }", "a Set in the field"),
+        ("[Promise.resolve(1)]", "a Promise"),
+        ("db.get('t', 'big')", "may have been rounded"),
+        ("1, new Date()", "unknown option"),
+    ] {
+        problem_saying(&put(arguments), 500, "app-failed", error);
+    }
+    assert_eq!(peer.get("/t/k").status, 404);
+    assert_eq!(put("[null, {}, 2 ** 53 - 1, 1e300, ':12345678901234567890']").status, 204);
+    let generator = admin(&peer, "PUT", "/admin/apps/a", "export function* f() {}");
+    problem_saying(&generator, 400, "invalid-app", "generator");
+}
+
+#[test]
 fn a_run_ends_after_its_client_has_left() {
     let ground = Ground::new();
     let peer = lab(&ground);

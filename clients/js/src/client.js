@@ -61,6 +61,8 @@ function addressesOf(contacts, protocol) {
  * @param {ConnectOptions} [options]
  */
 export async function connect(contacts, options = {}) {
+  const limits = ["timeout", "attemptTimeout", "requestsMax", "cacheBytes"];
+  checkOptions(options, "token", "ca", "cell", "fetch", "signal", "adminUrl", "routing", ...limits);
   const { token = environment("SKEIN_TOKEN"), ca, cell, fetch, signal } = options;
   const { timeout = 20_000, attemptTimeout = 7000, requestsMax = 64, cacheBytes = 0 } = options;
   const addresses = addressesOf(contacts, inBrowser ? location.protocol : "http:");

@@ -9,7 +9,8 @@ import { Query } from "./query.js";
 import { read, readLatest, readMany, settledTime } from "./reads.js";
 import { Scan } from "./scan.js";
 import { createIndex, dropIndex } from "./schema.js";
-import { Binary, bodyOf, checkOptions, checkReadOptions, conditionOf, expiryOf } from "./values.js";
+import { asOptions, checkOptions, checkReadOptions } from "./values.js";
+import { Binary, bodyOf, conditionOf, expiryOf } from "./values.js";
 import { mergePatchOf, microsOf, patchOf, rowOf, suffixOf, whole } from "./values.js";
 import { Watch } from "./watch.js";
 
@@ -219,6 +220,8 @@ export class Table {
    * @param {string} index @param {QueryOptions} [options] @returns {Query<ExistingRow<T, K>>}
    */
   query(index, options = {}) {
+    // `query("email", missing)` must not return every row.
+    if (arguments.length > 1) asOptions(arguments[1]);
     checkReadOptions(options, "is", "from", "to", "reverse", "limit");
     return new Query(this.#router, this, index, options);
   }
@@ -242,7 +245,7 @@ export class Table {
    * @returns {Scan<Row<T, K>>}
    */
   history(key, options = {}) {
-    return this.scan({ ...options, ...rangeOfKey(key), pick: "between" });
+    return this.scan({ ...asOptions(options), ...rangeOfKey(key), pick: "between" });
   }
 
   /** Counts rows. @param {Range & ReadOptions} [options] @returns {Promise<number>} */

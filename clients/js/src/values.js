@@ -267,12 +267,23 @@ export function parseRow(line, found, readTime, keysOnly = false) {
 }
 
 /**
+ * Rejects a value such as a number or a Date, which would pass for an empty set of options.
+ * @template {object} O
+ * @param {O} options @returns {O}
+ */
+export function asOptions(options) {
+  const type = Object.prototype.toString.call(options).slice("[object ".length, -1);
+  if (type === "Object") return options;
+  throw new Invalid(`the options must be an object such as { name: value }, but got ${type}`);
+}
+
+/**
  * Rejects unknown options. An ignored one could lose updates, or select the wrong rows.
  * @template {object} O
  * @param {O} options @param {string[]} names @returns {O}
  */
 export function checkOptions(options, ...names) {
-  const given = Object.entries(options).filter(([, value]) => value !== undefined);
+  const given = Object.entries(asOptions(options)).filter(([, value]) => value !== undefined);
   const name = given.map(([it]) => it).find((it) => !names.includes(it));
   if (name === undefined) return options;
   const hint =

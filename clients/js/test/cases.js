@@ -196,8 +196,11 @@ export const cases = {
   async "unknown options of reads and ambiguous patches are rejected"({ t }) {
     await t.put("a", { n: 1 });
     await fails("Invalid", () => t.patch("a", [{ op: "replace", path: "/n", value: 2 }]));
+    await fails("Invalid", () => t.put("a", 1, 60));
+    await fails("Invalid", async () => t.query("n", undefined));
     for (const read of ["get", "download", "history", "query"]) {
       await fails("Invalid", async () => t[read]("a", { until: 1 }));
+      await fails("Invalid", async () => t[read]("a", new Date(0)));
     }
     for (const read of ["scan", "count", "watch"]) {
       await fails("Invalid", async () => t[read]({ prefx: "b" }));

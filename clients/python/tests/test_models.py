@@ -169,6 +169,22 @@ async def test_datetimes_serve_as_timestamps_and_reads_report_the_expiry(connect
         await transact(db, uncommitted)
 
 
+def test_pydantic_fields_that_would_be_lost_are_rejected(db, table):
+    pydantic = pytest.importorskip("pydantic")
+    pet, cat = (pydantic.create_model(name, name=(str, "")) for name in ("Pet", "Cat"))
+    dog = pydantic.create_model("Dog", __base__=pet, breed=(str, ""))
+    for definition, kept, lost in [
+        ((str, pydantic.Field("", exclude=True)), "", "hash"),
+        ((pet, ...), pet(), dog(breed="pug")),
+        ((pet | cat, ...), pet(), cat()),
+    ]:
+        model = pydantic.create_model("Owner", it=definition)
+        owners = db.table(table._id, model=model)
+        owners.put("a", model(it=kept))
+        with pytest.raises(skeindb.Invalid, match="would change"):
+            owners.put("a", model(it=lost))
+
+
 def test_datetimes_are_normalised_in_every_pydantic_container(db, table):
     pydantic = pytest.importorskip("pydantic")
     oslo = ZoneInfo("Europe/Oslo")

@@ -230,9 +230,11 @@ def load(model: Any, key: str, stored: Any) -> Any:
 
 def _comparable(value: Any) -> Any:
     if _is_pydantic(type(value)):
-        return type(value), _comparable(value.model_dump(round_trip=True))
+        # `model_dump` would omit the same excluded and subclass fields on both sides.
+        declared = [getattr(value, name) for name in type(value).model_fields]
+        return type(value), _comparable([declared, sorted((value.model_extra or {}).items())])
     if is_dataclass(value):
-        return type(value), [_comparable(getattr(value, it.name)) for it in fields(value)]
+        return type(value), _comparable([getattr(value, it.name) for it in fields(value)])
     if isinstance(value, dict):
         return {_comparable(name): _comparable(it) for name, it in value.items()}
     if isinstance(value, list | tuple | deque):

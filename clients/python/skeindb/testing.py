@@ -12,6 +12,7 @@ from collections.abc import Mapping
 from contextlib import ExitStack
 from pathlib import Path
 from time import monotonic, sleep
+from uuid import uuid4
 
 from .errors import Invalid, Unavailable
 
@@ -79,19 +80,36 @@ class Server:
             self._cleanup = cleanup.pop_all()
 
     def deploy(
-        self, file: str | Path, *, name: str | None = None, secrets: Mapping[str, str] | None = None
+        self,
+        file: str | Path,
+        *,
+        name: str | None = None,
+        secrets: Mapping[str, str] | None = None,
+        allow: Mapping[str, object] | None = None,
     ) -> None:
-        """Deploys an app and sets its secrets. `name` defaults to the file's stem."""
-        name = name or Path(file).stem
-        self._app_command("deploy", str(file), "--name", name)
-        for secret, value in (secrets or {}).items():
-            self._app_command("secret", "set", name, secret, stdin=value)
+        """Deploys an app and sets its secrets. `name` defaults to the file's stem.
 
-    def _app_command(self, *words: str, stdin: str = "") -> None:
-        command = [self.binary, "app", *words]
+        `allow` replaces the app's `allow` export, which requires esbuild in the app's project.
+        """
+        file = Path(file)
+        name = name or file.stem
+        with ExitStack() as cleanup:
+            if allow is not None:
+                source, value = json.dumps(f"./{file.name}"), json.dumps(dict(allow))
+                file = file.with_name(f".skein-{uuid4()}.js")
+                cleanup.callback(file.unlink, missing_ok=True)
+                file.write_text(f"export * from {source}; export const allow = {value};")
+            self.command("app", "deploy", file, "--name", name)
+        for secret, value in (secrets or {}).items():
+            self.command("app", "secret", "set", name, secret, stdin=value)
+
+    def command(self, *words: str | Path, stdin: str = "") -> str:
+        """Runs a `skein` command against this server. Returns its output, or raises `Invalid`."""
+        command = [self.binary, *words]
         result = subprocess.run(command, env=self._env, input=stdin.encode(), capture_output=True)
         if result.returncode != 0:
-            raise Invalid("app", result.stderr.decode().strip())
+            raise Invalid("command", result.stderr.decode().strip())
+        return result.stdout.decode()
 
     def __enter__(self) -> Server:
         return self

@@ -91,6 +91,21 @@ def test_an_app_is_deployed_with_its_secrets(skein_server, skein_db, tmp_path):
         skein_server.deploy(app)
 
 
+def test_an_app_is_deployed_with_another_allow_list(skein_server, skein_db, tmp_path):
+    modules = ROOT / "clients/js/node_modules"
+    if not (modules / "esbuild").exists():
+        pytest.skip("esbuild is missing; run `npm ci` in clients/js")
+    (tmp_path / "node_modules").symlink_to(modules)
+    (tmp_path / "package.json").write_text("{}")
+    app = tmp_path / "probe.js"
+    app.write_text("""export const allow = { fetch: ["api.example"] }
+        export async function get(url, flow) { return flow.step("get", () => flow.fetch(url)) }""")
+    skein_server.deploy(app, allow={"fetch": [skein_server.url.removeprefix("http://")]})
+    assert skein_db.call("probe", "get", f"{skein_server.url}/atlas")["status"] == 200
+    assert "probe" in skein_server.command("app", "list")
+    assert not list(tmp_path.glob(".skein-*"))
+
+
 def test_the_disk_reserve_is_zero_unless_a_flag_sets_it():
     with Server("--disk-reserve", "1000000GiB") as server, skeindb.connect(server.url) as db:
         with pytest.raises(skeindb.Refused, match="disk-full"):

@@ -23,16 +23,20 @@ def _segment(what: str, name: Key) -> str:
     return quote(key_bytes(name))
 
 
-def _await_run(peers: Peers, location: str, id: str, deadline: float) -> Steps[HttpResponse]:
+def _await_run(
+    peers: Peers, root: str, running: HttpResponse, id: str, deadline: float
+) -> Steps[HttpResponse]:
     """Long-polls a run that has outlasted the server's request timeout."""
+    run = running.headers["location"].partition("run=")[2]
     wait = min(int(peers.settings.attempt_timeout / 2), 30)
-    call = Call("GET", f"{location}&wait={wait}")
+    call = Call("GET", f"{root}?run={run}&wait={wait}")
     while True:
         try:
             response = yield from requests.run(peers, call, None, deadline, is_app=True)
         except Error as why:
-            run = location.partition("run=")[2]
-            raise OutcomeUnknown(id, f"run {run} may still be running ({why})") from None
+            # The deadline interrupts a poll even if the peer is healthy.
+            cause = why if monotonic() < deadline else f"last status: {running.refusal().detail}"
+            raise OutcomeUnknown(id, f"run {run} may still be running ({cause})") from None
         if 300 <= response.status and response.refusal().kind not in _RESULTS:
             raise OutcomeUnknown(id, str(response.refusal()))
         if response.status != 202:
@@ -59,8 +63,7 @@ def call(
             peers, request, None, deadline, id, ambiguous=given is not None, is_app=True
         )
         if response.status == 504:
-            run = response.headers["location"].partition("?")[2]
-            response = yield from _await_run(peers, f"{root}?{run}", id, deadline)
+            response = yield from _await_run(peers, root, response, id, deadline)
     except OutcomeUnknown as unknown:
         advice = f"repeat the call with id={id!r}"
         raise OutcomeUnknown(id, unknown.last, f"the call to {app}@{handler}", advice) from None

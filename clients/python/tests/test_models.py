@@ -6,7 +6,7 @@ from dataclasses import dataclass, field, replace
 from datetime import date, datetime, timedelta, timezone
 from decimal import Decimal
 from enum import Enum
-from typing import Literal
+from typing import Annotated, Literal
 from uuid import UUID, uuid4
 from zoneinfo import ZoneInfo
 
@@ -183,6 +183,19 @@ def test_pydantic_fields_that_would_be_lost_are_rejected(db, table):
         owners.put("a", model(it=kept))
         with pytest.raises(skeindb.Invalid, match="would change"):
             owners.put("a", model(it=lost))
+
+
+def test_a_custom_pydantic_field_needs_no_equality(db, table):
+    pydantic = pytest.importorskip("pydantic")
+
+    class Tag:
+        def __init__(self, text):
+            self.text = text
+
+    codec = pydantic.PlainValidator(lambda it: Tag(it)), pydantic.PlainSerializer(lambda t: t.text)
+    model = pydantic.create_model("Post", tag=(Annotated[Tag, codec[0], codec[1]], ...))
+    db.table(table._id, model=model).put("a", model(tag="news"))
+    assert table.get("a").value == {"tag": "news"}
 
 
 def test_datetimes_are_normalised_in_every_pydantic_container(db, table):

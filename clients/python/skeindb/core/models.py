@@ -228,19 +228,26 @@ def load(model: Any, key: str, stored: Any) -> Any:
         raise Decode(f"row {key!r} is not a valid {_name(model)}: {why}") from why
 
 
-def _comparable(value: Any) -> Any:
+_PLAIN = str | bytes | int | float | date | timedelta | UUID | Decimal | Enum
+
+
+def _comparable(value: Any, is_field: bool = False) -> Any:
+    inner = partial(_comparable, is_field=is_field)
     if _is_pydantic(type(value)):
-        # `model_dump` would omit the same excluded and subclass fields on both sides.
+        # The dump omits excluded and subclass fields, but covers custom types that lack `==`.
         declared = [getattr(value, name) for name in type(value).model_fields]
-        return type(value), _comparable([declared, sorted((value.model_extra or {}).items())])
+        dump = None if is_field else _comparable(value.model_dump(round_trip=True))
+        return type(value), dump, _comparable(declared, is_field=True)
     if is_dataclass(value):
-        return type(value), _comparable([getattr(value, it.name) for it in fields(value)])
+        return type(value), inner([getattr(value, it.name) for it in fields(value)])
     if isinstance(value, dict):
-        return {_comparable(name): _comparable(it) for name, it in value.items()}
+        return {inner(name): inner(it) for name, it in value.items()}
     if isinstance(value, list | tuple | deque):
-        return tuple(map(_comparable, value))
+        return tuple(map(inner, value))
     if isinstance(value, set | frozenset):
-        return frozenset(map(_comparable, value))
+        return frozenset(map(inner, value))
+    if is_field and not isinstance(value, _PLAIN):
+        return type(value)
     # In the hour that repeats when daylight saving ends, `==` is always false across time zones.
     return (datetime, _jsonable(value)) if isinstance(value, datetime) else value
 

@@ -598,7 +598,8 @@ impl Apps {
         };
         match lease {
             Ok(lease) => attempt.run(lease, message).await,
-            Err(why) => Err(AppError::Failed(why).into()),
+            // The handler has not run, so this must not become the call's recorded result.
+            Err(why) => Err(AppError::TimedOut(why).into()),
         }
     }
 

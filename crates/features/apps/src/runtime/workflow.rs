@@ -35,7 +35,7 @@ const NOTHING: Bytes = Bytes::from_static(b"{}");
 pub(super) struct Fetches {
     step: usize,
     /// The digest of each request, and its response.
-    answers: Vec<(u128, Bytes)>,
+    responses: Vec<(u128, Bytes)>,
     has_news: bool,
 }
 
@@ -216,7 +216,7 @@ impl Apps {
             }
         }
         event.advance();
-        let has_fetched = fetches.step == position.passed && !fetches.answers.is_empty();
+        let has_fetched = fetches.step == position.passed && !fetches.responses.is_empty();
         event.flow.has_effects |= has_fetched || event.flow.awaits.is_some() || attempt.draft.has_effects();
         check_size(event)?;
         if let Some(place) = &stored.event.place
@@ -261,7 +261,7 @@ impl Apps {
         endpoints.push(endpoint(&method, &url));
         let request =
             number_of(&[method.as_bytes(), url.as_bytes(), body.as_ref().map_or(b"", |it| &it.bytes)]);
-        if let Some((sent, reply)) = fetches.answers.get(endpoints.len() - 1) {
+        if let Some((sent, reply)) = fetches.responses.get(endpoints.len() - 1) {
             if *sent != request {
                 let why = "the step made a different request when it was replayed after a response; \
                      generate random numbers and timestamps in an earlier step";
@@ -270,7 +270,7 @@ impl Apps {
             return Ok(Next::Response(reply.clone()));
         }
         if FETCHES_MAX < endpoints.len()
-            || VALUE_BYTES_MAX < fetches.answers.iter().map(|it| it.1.len()).sum()
+            || VALUE_BYTES_MAX < fetches.responses.iter().map(|it| it.1.len()).sum()
         {
             let why = format!(
                 "a step can make at most {FETCHES_MAX} requests and receive at most {VALUE_BYTES_MAX} \
@@ -285,7 +285,7 @@ impl Apps {
         let allowed = attempt.scope.version.manifest.fetch.clone();
         let response = self.0.platform.fetch(Fetch { url, method, headers, body, allowed }).await;
         let reply = response.map_or_else(FetchError::into_json, Fetched::into_json);
-        fetches.answers.push((request, reply));
+        fetches.responses.push((request, reply));
         fetches.has_news = true;
         Err(Stop::Again)
     }

@@ -13,7 +13,7 @@ let openDb // the only valid `db`
 let run // the running workflow
 let ahead = {} // responses that came with the call and are still valid
 const uncaught = new Map() // rejected promises without a handler, with their reasons and steps
-const bugs = new WeakSet() // errors for requests that the host found invalid
+const bugs = new WeakSet() // errors for invalid requests and values
 let isEncoding = false // whether `json` is running
 
 // ---- Values and keys
@@ -28,7 +28,9 @@ function rejectLossy(field, value) {
   const isOpaque = value instanceof Map || value instanceof Set || value instanceof Promise
   if (!isOpaque && (typeof value !== "number" || Number.isFinite(value))) return value
   const what = isOpaque ? `a ${value[Symbol.toStringTag]}` : value
-  throw new TypeError(`${what}${field && ` in the field "${field}"`} has no JSON form`)
+  const error = new TypeError(`${what}${field && ` in the field "${field}"`} has no JSON form`)
+  bugs.add(error)
+  throw error
 }
 
 /** A replacer that rejects an integer that may have been rounded when its row or input was read. */
@@ -38,11 +40,10 @@ function rejectRounded(field, value) {
   throw new RangeError(`${value}${where} exceeds 53 bits and may have been rounded; store it as a string`)
 }
 
-/** Like `pack`, for a row's value. */
-function packRow(value, contentType) {
-  const members = pack(value, contentType)
-  if (/[:,[-](9|\d\d)\d{15}/.test(members)) stringify(value, rejectRounded)
-  return members
+function rowJson(value) {
+  const text = json(value)
+  if (/(9|\d\d)\d{15}/.test(text)) stringify(value, rejectRounded)
+  return text
 }
 
 /** Encodes a value as JSON fields. */
@@ -220,7 +221,8 @@ function write(op, table, key, value, options) {
   ahead.row = undefined
   checkOptions(options, "contentType", "expiresIn")
   const expiry = optional("expiresIn", options?.expiresIn?.toString())
-  native.add(WRITE, `{"op":"${op}",${row(table, key)},${packRow(value, options?.contentType)}${expiry}}`)
+  const content = pack(value, options?.contentType, rowJson)
+  native.add(WRITE, `{"op":"${op}",${row(table, key)},${content}${expiry}}`)
 }
 
 /** Scrambles 32 bits. */
@@ -512,7 +514,7 @@ class Flow {
     }
     const response = send(`"fetch":{${members}}`)
     const ok = response.status >= 200 && response.status < 300
-    run.step.fetchFailed = !ok && !response.invalid
+    if (!ok && !response.invalid) run.step.fetchFailed = true
     succeeded(response, response.invalid)
     const content = response.text ?? unpack(response)
     return { __proto__: RESPONSE, status: response.status, ok, headers: response.headers, body: content }

@@ -139,9 +139,9 @@ fn a_workflow_can_compensate_for_a_recorded_failure() {
 }
 
 #[test]
-fn only_a_failure_of_the_latest_request_excuses_a_type_error() {
+fn a_failed_request_excuses_neither_a_typo_nor_an_invalid_result() {
     for (statuses, mistake, is_bug) in
-        [([200, 503], "null.x", false), ([404, 200], "null.x", true), ([200, 503], "typo", true)]
+        [([503, 200], "null.x", false), ([200, 503], "return NaN", true), ([200, 503], "typo", true)]
     {
         let mut worker = workflow(&format!(
             "await flow.step('s', async () => {{ await flow.fetch('a'); await flow.fetch('b'); {mistake} }})"
@@ -149,7 +149,7 @@ fn only_a_failure_of_the_latest_request_excuses_a_type_error() {
         worker.call("f", json!(0));
         worker.round_trip(json!({}));
         let [_, report] = statuses.map(|status| worker.round_trip(json!({"status": status})));
-        assert_error(&report, "shop.js:2:");
+        assert_error(&report, "Error: ");
         assert_eq!(report["bug"] == true, is_bug, "{statuses:?} {mistake}");
     }
 }

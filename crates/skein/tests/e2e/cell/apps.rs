@@ -332,6 +332,7 @@ fn a_handler_cannot_store_a_value_that_json_would_change() {
         ("{ tags: new Set([1]) }", "a Set in the field"),
         ("[Promise.resolve(1)]", "a Promise"),
         ("db.get('t', 'big')", "may have been rounded"),
+        ("2 ** 60, { contentType: 'application/json' }", "may have been rounded"),
         ("1, new Date()", "unknown option"),
     ] {
         problem_saying(&put(arguments), 500, "app-failed", error);

@@ -20,9 +20,9 @@ pub struct CallOptions {
     /// A key in the app's table. Calls with the same key run one at a time.
     pub key: Option<Bytes>,
     /// The transaction ID, which the client generates by default. For nine days, a call with the
-    /// same ID and key returns the original result, even if that is a failure. Because a given ID may
-    /// have been sent before, an error that concerns only this attempt, such as a missing permission,
-    /// is reported as [`Error::Unknown`].
+    /// same ID and key returns the original result, even if that is a failure. Because a given ID
+    /// may have been sent before, an error that concerns only this attempt, such as a missing
+    /// permission, is reported as [`Error::Unknown`].
     pub id: Option<TxId>,
 }
 

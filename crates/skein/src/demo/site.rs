@@ -165,8 +165,8 @@ async fn connect(peer: DemoPeer) -> std::io::Result<hyper::client::conn::http1::
         async move {
             tokio::select! {
                 _ = connection => {}
-                // The connection sees an unexpected EOF and propagates the error to the request or its
-                // body.
+                // The connection sees an unexpected EOF and propagates the error to the request or
+                // its body.
                 () = peer.down() => drop(handle.shutdown(Shutdown::Both)),
             }
         }

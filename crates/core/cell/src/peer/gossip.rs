@@ -416,8 +416,8 @@ impl Driver {
                     let found = tokio::net::lookup_host(&name).await;
                     let addrs =
                         found.map(|addrs| addrs.take(hail::ADDRS_MAX).collect()).map_err(|e| e.to_string());
-                    // It is safe to drop the result if the inbox is full, because the name will soon be
-                    // resolved again.
+                    // It is safe to drop the result if the inbox is full, because the name will
+                    // soon be resolved again.
                     let _ = shared.events.try_send(Event::Resolved { host, addrs });
                 }
                 .boxed(),

@@ -40,11 +40,11 @@ impl<M: Machine> Group<M> {
             async move {
                 let barriers = &group.inner.barriers;
                 let _one_at_a_time = barriers.under_way.lock().await;
-                // This barrier does not cover readers that arrive later, so they must wait for the next
-                // one.
+                // This barrier does not cover readers that arrive later, so they must wait for the
+                // next one.
                 locked(&barriers.next).take();
-                // Use a timeout, because a full disk can delay applying acknowledged entries, and this
-                // barrier would block other readers for the whole delay.
+                // Use a timeout, because a full disk can delay applying acknowledged entries, and
+                // this barrier would block other readers for the whole delay.
                 let asked = tokio::time::timeout(2 * group.inner.timing.lease, group.read_barrier()).await;
                 sender.send_replace(asked.ok());
             }

@@ -227,8 +227,8 @@ impl Apps {
         })
     }
 
-    /// The row hash of a call's key. It is part of the run's ID, so with any substitute for a missing
-    /// table, a retried call would run again.
+    /// The row hash of a call's key. It is part of the run's ID, so with any substitute for a
+    /// missing table, a retried call would run again.
     async fn hash_of_call(&self, app: &str, key: &[u8], deadline: Instant) -> Result<u32, AppError> {
         let find = || self.key_table(&*self.known_app(app).ok()?);
         let table = self.find_or_refresh(find, deadline).await?.ok_or_else(|| {

@@ -273,7 +273,7 @@ export function parseRow(line, found, readTime, keysOnly = false) {
  */
 export function asOptions(options) {
   const type = Object.prototype.toString.call(options).slice("[object ".length, -1);
-  if (type === "Object") return options;
+  if (type === "Object" || type === "AbortController") return options;
   throw new Invalid(`the options must be an object such as { name: value }, but got ${type}`);
 }
 

@@ -1,7 +1,7 @@
 //! The whole cell as the system under test: every peer runs the server's own `Cell` on the
 //! simulated network, drives and clock.
 
-use super::machine::Machine;
+use super::machine::{EPOCH_MICROS, Machine};
 use super::plan::Plan;
 use super::system::{
     Changes, Digest, Found, KeyResponse, News, NoStart, Peer, Place, ScanRows, System, Trouble,
@@ -213,7 +213,11 @@ impl Peer for WholePeer {
     }
 
     async fn status(&self, id: TxId, deadline: Instant) -> Result<CallResult, Trouble> {
-        Ok(match Box::pin(self.cell.tx_status(id, deadline)).await.map_err(|error| self.trouble(error))? {
+        const DAY_MICROS: u64 = 86_400_000_000;
+        let status = self.cell.tx_status(id, deadline).await;
+        // If most clocks are days ahead, an ID looks too old for a missing record to mean an abort.
+        let forgets = self.forgets || EPOCH_MICROS + DAY_MICROS < self.cell.wall().0;
+        Ok(match status.map_err(|error| trouble(error, forgets))? {
             TxStatus::Committed(time) => CallResult::Committed(time),
             TxStatus::Aborted => CallResult::Aborted,
         })

@@ -129,9 +129,7 @@ impl Cohort {
                         (Err(error @ RequestError::NotLeader { .. }), _) => return Err(error),
                         // The clock ceiling has never been raised. Fail instead of falling back to
                         // timestamp zero, which a follow-up read could not use.
-                        (Err(error @ RequestError::TimedOut { .. }), _)
-                            if shared.leader_state().clock.ceiling() == TxClock::ZERO =>
-                        {
+                        (Err(error), _) if shared.leader_state().clock.ceiling() == TxClock::ZERO => {
                             return Err(error);
                         }
                         // A current read can fall back to a slightly older timestamp, so reads

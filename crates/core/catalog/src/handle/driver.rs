@@ -6,7 +6,7 @@ use crate::link::CatalogReply;
 use crate::supervisor::{self, Report};
 use futures_util::FutureExt;
 use skein_model::RaftGroupId;
-use skein_raft::{GroupError, MemberStatus, Reconcile, Role};
+use skein_raft::{GroupError, Reconcile, Role};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::task::JoinHandle;
@@ -19,8 +19,6 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The delay between two steps of a membership change.
 const STEP: Duration = Duration::from_millis(250);
-/// The interval between checks while the membership is already correct.
-const LOOK_AGAIN: Duration = Duration::from_secs(10);
 
 pub(crate) fn start(inner: &Arc<Inner>) -> Vec<JoinHandle<()>> {
     vec![
@@ -147,19 +145,16 @@ async fn gather_members(inner: Arc<Inner>) {
                 reported = Some(current);
             }
         }
-        // Check more often while a member is unresponsive, because it may return with a different
-        // replica.
-        let is_silent = |member: &MemberStatus| member.silent.is_none_or(|silent| PAUSE < silent);
         let pause = match settled {
             false => STEP,
-            true if leading && inner.group().status().members.iter().any(is_silent) => PAUSE,
-            true => LOOK_AGAIN,
+            // A member can return with a new replica at any time, and no event reports that.
+            true => PAUSE,
         };
         tokio::select! {
             biased;
             changed = role.changed() => if changed.is_err() { return },
             changed = state.changed() => if changed.is_err() { return },
-            () = tokio::time::sleep(pause) => {}
+            () = tokio::time::sleep(pause), if leading => {}
         }
     }
 }

@@ -161,6 +161,9 @@ pub enum Command {
     Ended(BTreeMap<RaftGroupId, skein_raft::Lineage>),
     /// Forgets a host and permanently rejects its ID, whichever certificate it presents.
     Revoke(HostId),
+    /// Gives a new cohort of a resharding another Raft group, because an initial member cannot vote
+    /// in this one. Has no effect once rows may be moving.
+    ReplaceGroup(RaftGroupId),
 }
 
 /// The catalog's record of a forced recovery.

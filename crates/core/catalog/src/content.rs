@@ -112,6 +112,7 @@ impl Content {
             }
             Command::Forget { host } => forget(&self.state, *host)?,
             Command::Recover(record) => Some(exclude(&self.state, record)),
+            Command::ReplaceGroup(group) => reshard::replace_group(&self.state, *group),
             Command::Ended(lineages) => reshard::record_lineages(&self.state, lineages),
             Command::Advance { opened, steps } => Some(advance(&self.state, index, opened, steps)?),
             Command::Reshard(step) => Some(reshard::advance(&self.state, index, step)?),

@@ -121,6 +121,7 @@ fn describe(command: &Command, before: &CatalogState) -> Option<(AuditSubject, S
         | Command::Backups(_)
         | Command::Advance { .. }
         | Command::Reshard(_)
+        | Command::ReplaceGroup(_)
         | Command::Ended(_)
         | Command::PutKey { .. }
         | Command::DeleteKey { .. } => None,

@@ -138,6 +138,15 @@ pub(crate) fn joins(state: &mut CatalogState, host: HostId, store: StoreId) {
     }
 }
 
+/// Gives a new cohort another Raft group, unless it may already hold rows. `None` if nothing
+/// changes.
+pub(crate) fn replace_group(before: &CatalogState, group: RaftGroupId) -> Option<CatalogState> {
+    let mut state = before.clone();
+    let change = state.resharding.as_mut().filter(|change| change.phase == ReshardPhase::Issuing)?;
+    change.cohorts.iter_mut().find(|new| new.group == group)?.begin_anew(&mut state.next_group);
+    Some(state)
+}
+
 /// Increments the atlas version, because the atlas shown to users has changed.
 fn touched(mut state: CatalogState) -> CatalogState {
     let mut atlas = Atlas::clone(&state.atlas);

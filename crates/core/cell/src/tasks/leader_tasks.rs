@@ -58,7 +58,17 @@ impl PeerState {
         // Read the catalog first, because the report must carry the version that was used to
         // determine the membership.
         let state = self.catalog_state();
-        let Some(position) = state.position(group) else { return false };
+        let Some(position) = state.position(group) else {
+            // A resharding can take hours, so its new cohorts must also readmit rebuilt replicas.
+            if let Some(new) = state.new_cohort(group).filter(|new| !new.is_lost())
+                && let wanted = state.replicas(&new.hosts)
+                && wanted.len() == new.hosts.len()
+            {
+                // Any unfinished work continues in the next round.
+                let _ = tokio::time::timeout(WITHIN, cohort.reconcile(&wanted)).await;
+            }
+            return false;
+        };
         let wanted = state.wanted_replicas(position);
         let hosts = skein_catalog::state::wanted(&state.atlas.cohorts[position]);
         if hosts.len() != wanted.len() {

@@ -20,6 +20,8 @@ use crate::peer::state::PeerState;
 use crate::tasks::checks::listed;
 use skein_api::alerts::AlertKind;
 use skein_api::recovery::ReplicaCondition;
+use skein_catalog::Command;
+use skein_catalog::state::resharding::ReshardPhase;
 use skein_cohort::{Cohort, RequestError};
 use skein_model::planted::{self, Bug};
 use skein_model::probe::{self, Probe};
@@ -115,6 +117,7 @@ impl PeerState {
             tracing::warn!(%error, "cannot record which Raft groups may be missing from this outdated \
                  directory; retrying");
         }
+        self.replace_forgotten_groups().await;
         let given_up = self.close_stranded().await;
         let unreadable = self.find_lost().await;
         let mut lost: BTreeMap<_, _> =
@@ -152,6 +155,26 @@ impl PeerState {
             }
         }
         self.report_rebuilds();
+    }
+
+    /// Requests other Raft groups for the empty cohorts of a resharding that began before a
+    /// rollback of this directory was handled. This peer must not act as their initial member, so
+    /// they might never elect a leader.
+    async fn replace_forgotten_groups(&self) {
+        let state = self.catalog_state();
+        let Some(change) = &state.resharding else { return };
+        if change.phase != ReshardPhase::Issuing || self.marks.may_have_forgotten(state.next_group) {
+            return;
+        }
+        for new in change.cohorts.iter().filter(|new| new.hosts.contains(&self.me().host)) {
+            if self.marks.may_have_forgotten(new.group)
+                && let Err(error) =
+                    self.catalog.change(Command::ReplaceGroup(new.group), Instant::now() + ASK_WITHIN).await
+            {
+                tracing::warn!(group = %new.group, %error, "cannot restart a new cohort; retrying");
+                return;
+            }
+        }
     }
 
     fn report_rebuilds(&self) {

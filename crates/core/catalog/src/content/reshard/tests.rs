@@ -105,6 +105,21 @@ impl Replica {
 }
 
 #[test]
+fn the_group_of_a_new_cohort_can_be_replaced_only_before_rows_move() {
+    let mut replica = Replica::bootstrapped(&[&[1, 2, 3]]);
+    replica.put(&[&[1], &[2]]).unwrap();
+    let begun = vec![RaftGroupId(2), RaftGroupId(3)];
+    replica.step(|_, step| step.begun = begun.clone()).unwrap();
+    let replace = |replica: &mut Replica, group| replica.command(Command::ReplaceGroup(RaftGroupId(group)));
+    assert_eq!([1, 2, 2].map(|group| replace(&mut replica, group).unwrap()), [false, true, false]);
+    assert_eq!(replica.change().cohorts[0].group, RaftGroupId(4));
+    let late_report = replica.step(|_, step| (step.begun, step.known) = (begun, true));
+    assert_eq!(late_report, Err(Refusal::NothingToAdvance));
+    replica.set_out();
+    assert_eq!(replace(&mut replica, 4), Ok(false));
+}
+
+#[test]
 fn one_cohort_becomes_four_part_by_part() {
     let mut replica = Replica::bootstrapped(&[&[1, 2, 3]]);
     assert!(replica.put(&[&[1], &[2], &[3], &[4, 5, 6]]).unwrap());

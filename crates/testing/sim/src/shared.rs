@@ -137,6 +137,8 @@ pub struct Shared {
     pub digests: RefCell<Vec<Option<Vec<super::system::Digest>>>>,
     /// The peak number of voting catalog replicas so far.
     pub catalog_copies: Cell<usize>,
+    /// The peers that are rebuilding a replica.
+    pub rebuilding: RefCell<BTreeSet<usize>>,
     /// Hosts that were forgotten by command, so that their lost directories may be replaced.
     pub forgotten: RefCell<BTreeSet<HostId>>,
     /// Peers whose process exited on its own and must be restarted.
@@ -191,6 +193,7 @@ impl Shared {
             atlases: RefCell::new(vec![None; plan.peers]),
             digests: RefCell::new(vec![None; plan.peers]),
             catalog_copies: Cell::default(),
+            rebuilding: RefCell::default(),
             forgotten: RefCell::default(),
             ended: RefCell::default(),
             refused: RefCell::default(),

@@ -219,6 +219,11 @@ pub trait Peer: 'static {
         usize::MAX
     }
 
+    /// Whether one of this peer's replicas has lost data, and does not vote again yet.
+    fn is_rebuilding(&self) -> bool {
+        false
+    }
+
     /// The leader of each cohort, as far as this peer knows.
     fn leaders(&self) -> impl Future<Output = Vec<Option<HostId>>>;
 

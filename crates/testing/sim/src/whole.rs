@@ -335,6 +335,10 @@ impl Peer for WholePeer {
         self.cell.catalog().info().voters.len()
     }
 
+    fn is_rebuilding(&self) -> bool {
+        self.cell.alerts().list().iter().any(|it| it.kind == AlertKind::ReplicaRebuilding)
+    }
+
     async fn leaders(&self) -> Vec<Option<HostId>> {
         let state = self.cell.catalog().state().borrow().clone();
         let groups = state.known_groups().map(|known| known.group);

@@ -258,6 +258,10 @@ async fn watch<P: Peer>(shared: Rc<Shared>, peer: Rc<P>, index: usize) {
             std::future::pending::<()>().await;
         }
         shared.catalog_copies.set(shared.catalog_copies.get().max(peer.catalog_copies()));
+        match peer.is_rebuilding() {
+            true => shared.rebuilding.borrow_mut().insert(index),
+            false => shared.rebuilding.borrow_mut().remove(&index),
+        };
         let atlas = peer.atlas();
         if shared.atlas.borrow().version < atlas.version {
             shared.trace.say(|| format!("peer-{index} has atlas {atlas:?}"));
@@ -413,9 +417,13 @@ fn without(goal: &[BTreeSet<HostId>], gone: HostId, hosts: &BTreeSet<HostId>) ->
     goal.iter().map(one).collect()
 }
 
-/// Whether half of the planned kinds of faults have happened.
+/// Whether half of the planned kinds of faults have happened. Data loss does not count if the
+/// catalog has too few replicas for it to be injected.
 fn has_enough_faults(shared: &Shared) -> bool {
-    let (faults, tally) = (&shared.plan.faults, shared.tally.borrow());
+    let (mut faults, tally) = (shared.plan.faults.clone(), shared.tally.borrow());
+    if shared.catalog_copies.get() < 3 {
+        faults.retain(|it| ![Fault::Wipe, Fault::Rot, Fault::Torn, Fault::OlderCopy].contains(it));
+    }
     faults.len() <= 2 * faults.iter().filter(|fault| 0 < tally.get(fault.name())).count()
 }
 

@@ -6,15 +6,16 @@ use crate::system::System;
 use skein_model::failpoint;
 
 impl<S: System> Nemesis<S> {
-    /// Whether a machine may lose its disk. Other copies must be known to exist. This is allowed
-    /// only once per run, because lost data must be restored before any more is lost.
+    /// Whether a machine may lose its disk. Other copies must be known to exist, and data that
+    /// was lost earlier must have been restored.
     pub(super) fn may_lose(&self, victim: usize) -> bool {
         let atlas = self.shared.atlas.borrow().clone();
         let host = self.shared.machines.borrow()[victim].host;
         let copies = atlas.cohorts.iter().all(|c| !c.origin().contains(&host) || 3 <= c.origin().len())
             && 3 <= self.shared.catalog_copies.get();
         let calm = !atlas.is_empty() && atlas.is_settled() && self.down.is_empty();
-        calm && copies && self.wiped.is_none() && self.rotten.is_none()
+        let is_restored = self.shared.rebuilding.borrow().is_empty();
+        calm && copies && is_restored && self.wiped.is_none() && self.rotten.is_none()
     }
 
     /// Makes a machine lose acknowledged data, if such a fault is planned and no other fault is

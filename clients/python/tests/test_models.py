@@ -3,7 +3,7 @@
 import pickle
 from collections import deque
 from dataclasses import dataclass, field, replace
-from datetime import date, datetime, timedelta, timezone
+from datetime import date, datetime, time, timedelta, timezone
 from decimal import Decimal
 from enum import Enum
 from typing import Annotated, Literal
@@ -175,6 +175,7 @@ def test_pydantic_fields_that_would_be_lost_are_rejected(db, table):
     dog = pydantic.create_model("Dog", __base__=pet, breed=(str, ""))
     for definition, kept, lost in [
         ((str, pydantic.Field("", exclude=True)), "", "hash"),
+        ((time, pydantic.Field(time(9), exclude=True)), time(9), time(10)),
         ((pet, ...), pet(), dog(breed="pug")),
         ((pet | cat, ...), pet(), cat()),
     ]:

@@ -228,7 +228,12 @@ def load(model: Any, key: str, stored: Any) -> Any:
         raise Decode(f"row {key!r} is not a valid {_name(model)}: {why}") from why
 
 
-_PLAIN = str | bytes | int | float | date | timedelta | UUID | Decimal | Enum
+def _has_equality(value: Any) -> bool:
+    """Whether `==` compares by value and returns a Boolean, which it does not for NumPy arrays."""
+    compare = type(value).__eq__
+    if compare is object.__eq__:
+        return isinstance(value, Enum)
+    return compare(value, value) is True
 
 
 def _comparable(value: Any, is_field: bool = False) -> Any:
@@ -246,7 +251,7 @@ def _comparable(value: Any, is_field: bool = False) -> Any:
         return tuple(map(inner, value))
     if isinstance(value, set | frozenset):
         return frozenset(map(inner, value))
-    if is_field and not isinstance(value, _PLAIN):
+    if is_field and not _has_equality(value):
         return type(value)
     # In the hour that repeats when daylight saving ends, `==` is always false across time zones.
     return (datetime, _jsonable(value)) if isinstance(value, datetime) else value

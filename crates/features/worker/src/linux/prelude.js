@@ -28,9 +28,7 @@ function rejectLossy(field, value) {
   const isOpaque = value instanceof Map || value instanceof Set || value instanceof Promise
   if (!isOpaque && (typeof value !== "number" || Number.isFinite(value))) return value
   const what = isOpaque ? `a ${value[Symbol.toStringTag]}` : value
-  const error = new TypeError(`${what}${field && ` in the field "${field}"`} has no JSON form`)
-  bugs.add(error)
-  throw error
+  throw new TypeError(`${what}${field && ` in the field "${field}"`} has no JSON form`)
 }
 
 /** A replacer that rejects an integer that may have been rounded when its row or input was read. */
@@ -69,11 +67,16 @@ function json(value) {
 }
 
 function standardJson(value) {
-  const text = stringify(value)
-  if (text === undefined) throw new TypeError(`a value must be JSON or bytes, not ${typeof value}`)
-  // A replacer is slow, so it runs only if something may have been lost.
-  if (text.includes("null") || text.includes("{}")) stringify(value, rejectLossy)
-  return text
+  try {
+    const text = stringify(value)
+    if (text === undefined) throw new TypeError(`a value must be JSON or bytes, not ${typeof value}`)
+    // A replacer is slow, so it runs only if something may have been lost.
+    if (text.includes("null") || text.includes("{}")) stringify(value, rejectLossy)
+    return text
+  } catch (error) {
+    if (error instanceof Error) bugs.add(error)
+    throw error
+  }
 }
 
 function optional(name, value) {

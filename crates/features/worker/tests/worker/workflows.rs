@@ -140,9 +140,13 @@ fn a_workflow_can_compensate_for_a_recorded_failure() {
 
 #[test]
 fn a_failed_request_excuses_neither_a_typo_nor_an_invalid_result() {
-    for (statuses, mistake, is_bug) in
-        [([503, 200], "null.x", false), ([200, 503], "return NaN", true), ([200, 503], "typo", true)]
-    {
+    for (statuses, mistake, is_bug) in [
+        ([503, 200], "null.x", false),
+        ([200, 503], "return NaN", true),
+        ([200, 503], "return 1n", true),
+        ([200, 503], "return new Date(NaN)", true),
+        ([200, 503], "typo", true),
+    ] {
         let mut worker = workflow(&format!(
             "await flow.step('s', async () => {{ await flow.fetch('a'); await flow.fetch('b'); {mistake} }})"
         ));

@@ -16,7 +16,7 @@ use std::sync::Arc;
 pub use skein_storage::small_file::FileError;
 
 /// The format that this build writes and reads.
-pub const CATALOG_FORMAT: u32 = 16;
+pub const CATALOG_FORMAT: u32 = 17;
 /// The maximum file size accepted. The largest allowed atlas, schema, membership and keys together
 /// use less than half of this.
 pub const FILE_BYTES_MAX: u64 = 64 << 20;

@@ -19,7 +19,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// The message format version that this build uses.
-const VERSION: u8 = 6;
+const VERSION: u8 = 7;
 /// The maximum message size, which accommodates the largest state, listing or request.
 pub const MESSAGE_BYTES_MAX: usize = 32 << 20;
 /// The maximum number of keys returned by one list request.

@@ -7,7 +7,7 @@ pub use event::{ChangedValue, EventKey, RowChange};
 pub use secrets::{Secret, Secrets};
 
 use crate::system_tables::{APP_CODE, APP_EVENTS, APP_RUN_EXPIRY, APP_RUNS, DEAD_LETTERS, MARKERS};
-use crate::{Marker, RowOp, Schema, Slice, TableId, TxClock, WriteOp};
+use crate::{Marker, RowOp, Schema, Slice, TableId, TxClock, WriteOp, row_hash};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -120,6 +120,9 @@ pub struct App {
     pub version: Arc<AppVersion>,
     /// The retained earlier versions, oldest first.
     pub earlier: Vec<Arc<AppVersion>>,
+    /// The table ID with which the keys of calls and events are hashed. Their order and their
+    /// deduplication depend on the hash, so only a deployment with another `table` changes this ID.
+    key_table: TableId,
     /// The queues of all current and former handlers.
     pub queues: BTreeMap<String, QueueId>,
     /// For each handler with a schedule, the [`AppState::version`] that introduced the schedule.
@@ -131,6 +134,11 @@ pub struct App {
 }
 
 impl App {
+    /// The row hash that places the calls and events with this key.
+    pub fn key_hash(&self, key: &[u8]) -> u32 {
+        row_hash(self.key_table, key)
+    }
+
     /// All retained versions, oldest first.
     pub fn versions(&self) -> impl DoubleEndedIterator<Item = &Arc<AppVersion>> {
         self.earlier.iter().chain([&self.version])
@@ -284,10 +292,16 @@ impl AppState {
                 "app {name} has used more than {QUEUES_MAX} different handler names; remove the app first"
             ));
         }
+        let table = &version.manifest.table;
+        let key_table = match before {
+            Some(app) if app.version.manifest.table == *table => app.key_table,
+            _ => table.as_ref().and_then(|name| schema.table(name)).map_or(TableId(0), |it| it.id),
+        };
         let app = App {
             name: name.to_owned(),
             version: Arc::new(version.clone()),
             earlier,
+            key_table,
             queues,
             schedules,
             is_paused: before.is_some_and(|it| it.is_paused),

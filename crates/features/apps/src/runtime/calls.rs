@@ -20,7 +20,7 @@ use skein_model::access::{Caller, UserNumber};
 use skein_model::apps::App;
 use skein_model::planted::{self, Bug};
 use skein_model::system_tables::APP_RUNS;
-use skein_model::{Expect, RowOp, TxClock, TxId, Value, locked, row_hash};
+use skein_model::{Expect, RowOp, TxClock, TxId, Value, locked};
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex};
@@ -188,7 +188,7 @@ impl Apps {
                 None => self.random_u128(),
             };
             let run = match &request.key {
-                Some(key) => RunId::at(number, self.hash_of_call(&app.name, key, deadline).await?),
+                Some(key) => RunId::at(number, app.key_hash(key)),
                 None => RunId::at(number, number as u32),
             };
             let stays_here = request.key.is_none() && !matches!(request.mode, CallMode::Queued { .. });
@@ -225,19 +225,6 @@ impl Apps {
                 answer => answer,
             }
         })
-    }
-
-    /// The row hash of a call's key. It is part of the run's ID, so with any substitute for a
-    /// missing table, a retried call would run again.
-    async fn hash_of_call(&self, app: &str, key: &[u8], deadline: Instant) -> Result<u32, AppError> {
-        let find = || self.key_table(&*self.known_app(app).ok()?);
-        let table = self.find_or_refresh(find, deadline).await?.ok_or_else(|| {
-            AppError::NotFound(format!(
-                "the `table` of app {app} has been renamed or dropped; restore it, or deploy the app \
-                 with the new name"
-            ))
-        })?;
-        Ok(row_hash(table, key))
     }
 
     /// Runs a call forwarded by another peer, unless that peer's access list is out of date.

@@ -11,10 +11,10 @@ use crate::rules::rows::{Due, Event, Input, RunPlace, Sender};
 use bytes::Bytes;
 use futures_util::future::{TryFutureExt as _, try_join_all};
 use skein_catalog::CatalogState;
-use skein_model::apps::{App, EventKey};
+use skein_model::apps::EventKey;
 use skein_model::index::{Index, IndexKey};
 use skein_model::planted::{self, Bug};
-use skein_model::{Expect, RowOp, TableId, TxClock, Value, WriteOp, row_hash};
+use skein_model::{Expect, RowOp, TableId, TxClock, Value, WriteOp};
 use std::collections::BTreeMap;
 use tokio::time::Instant;
 
@@ -170,17 +170,6 @@ impl Apps {
         Ok(true)
     }
 
-    /// The table ID with which an app's keys are hashed, or `None` if its `table` does not exist.
-    pub(super) fn key_table(&self, app: &App) -> Option<TableId> {
-        let Some(name) = &app.version.manifest.table else { return Some(TableId(0)) };
-        Some(self.0.catalog.borrow().schema.table(name)?.id)
-    }
-
-    /// The row hash for the key of an event.
-    fn hash_of(&self, app: &App, key: &[u8]) -> u32 {
-        row_hash(self.key_table(app).unwrap_or(TableId(0)), key)
-    }
-
     /// Returns a random hash that maps to the same cohort as `hash`, for use as a separate lane.
     pub(super) fn beside(&self, hash: u32) -> u32 {
         (self.0.cell.random_u64() as u32) << 16 | hash & 0xffff
@@ -198,7 +187,7 @@ impl Apps {
     ) -> Vec<RowOp> {
         let (now, first_id) = (self.now(), self.0.cell.random_u64() >> 1);
         let op = |(number, Emitted { to, key, due, data, sender }): (u32, Emitted)| {
-            let hash = key.as_ref().map_or_else(|| self.beside(home), |key| self.hash_of(&to.app, key));
+            let hash = key.as_ref().map_or_else(|| self.beside(home), |key| to.app.key_hash(key));
             let since = if matches!(due, Some(Due::At(time)) if now < time) { TxClock::ZERO } else { now };
             let due = due.map_or(now, |due| due.time(now));
             let not_before = if now < due { due } else { TxClock::ZERO };

@@ -312,10 +312,33 @@ fn a_retry_neither_runs_again_after_a_rename_nor_ignores_a_new_delay() {
     let call = |id, query| peer.ask("POST", &format!("/a@count/k{query}"), &[("Transaction-ID", id)], "");
     assert_eq!(call("1", "").status, 204);
     peer.command(&["table", "rename", "old", "new"]);
-    problem_saying(&call("1", ""), 404, "app-not-found", "renamed or dropped");
+    assert_eq!(call("1", "").status, 204);
+    peer.command(&["table", "create", "old"]);
+    upload(&peer, "a", code);
+    assert_eq!(call("1", "").status, 204);
     upload(&peer, "a", &code.replace("old", "new"));
     assert_eq!((call("1", "").status, ok(peer.get("/t/n"))), (204, json!(1)));
     assert_eq!(["?in=1d", "?in=24h", "?in=1s"].map(|query| call("2", query).status), [202, 202, 422]);
+}
+
+#[test]
+fn events_with_one_key_keep_their_order_when_the_table_is_renamed() {
+    let ground = Ground::new();
+    let peer = solo(&ground, &["t", "old"]);
+    let code = "export const table = 'old'
+        export function send(n, db) { db.emit('a@append', n, { key: 'k' }) }
+        export function append(n, db) {
+            if (n === 1 && !db.get('t', 'open')) throw new Error('not yet')
+            db.put('t', 'all', [...db.get('t', 'all') ?? [], n])
+        }";
+    upload(&peer, "a", code);
+    let send = |n| assert_eq!(post(&peer, "/a@send", json!(n)).status, 204);
+    send(1);
+    send(2);
+    peer.command(&["table", "rename", "old", "new"]);
+    send(3);
+    peer.put("/t/open", "true");
+    becomes(&peer, "/t/all", json!([1, 2, 3]));
 }
 
 #[test]

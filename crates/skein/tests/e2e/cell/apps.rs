@@ -326,13 +326,16 @@ fn events_with_one_key_keep_their_order_when_the_table_is_renamed() {
     let ground = Ground::new();
     let peer = solo(&ground, &["t", "old"]);
     let code = "export const table = 'old'
-        export function send(n, db) { db.emit('a@append', n, { key: 'k' }) }
+        export function send(n, db) { db.emit('append', n, { key: 'k' }); db.put('t', 'sent', n) }
         export function append(n, db) {
             if (n === 1 && !db.get('t', 'open')) throw new Error('not yet')
             db.put('t', 'all', [...db.get('t', 'all') ?? [], n])
         }";
     upload(&peer, "a", code);
-    let send = |n| assert_eq!(post(&peer, "/a@send", json!(n)).status, 204);
+    let send = |n: u8| {
+        assert_eq!(peer.ask("POST", "/a@send", &[("Prefer", "respond-async")], &n.to_string()).status, 202);
+        becomes(&peer, "/t/sent", json!(n));
+    };
     send(1);
     send(2);
     peer.command(&["table", "rename", "old", "new"]);

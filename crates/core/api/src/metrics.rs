@@ -137,6 +137,8 @@ pub const METRICS: &[(MetricKind, &str, &str)] = &[
     (Counter, "skein_watch_bytes_total", "Bytes sent to watchers."),
     (Counter, "skein_watch_passes_total", "History scans for watchers that had fallen behind the in-memory buffer of recent writes."),
     (Counter, "skein_watch_rows_total", "Versions sent to watchers."),
+    (Histogram, "skein_etcd_request_seconds", "Latency of etcd requests, by space and method."),
+    (Counter, "skein_etcd_errors_total", "Failed etcd requests, by space, method and gRPC code."),
     (Gauge, "skein_watchers", "Open watches."),
     (Counter, "skein_watchers_cut_total", "Watches ended by the server, by reason."),
 ];

@@ -111,7 +111,9 @@ impl Content {
                 revoke(&self.state, *host)?
             }
             Command::Forget { host } => forget(&self.state, *host)?,
-            Command::Recover(record) => Some(exclude(&self.state, record)),
+            Command::Recover(record) => {
+                Some(CatalogState { recovered_at: index, ..exclude(&self.state, record) })
+            }
             Command::ReplaceGroup(group) => reshard::replace_group(&self.state, *group),
             Command::Ended(lineages) => reshard::record_lineages(&self.state, lineages),
             Command::Advance { opened, steps } => Some(advance(&self.state, index, opened, steps)?),
@@ -165,6 +167,7 @@ fn first_state(before: &CatalogState, index: u64, bootstrap: &Bootstrap) -> Resu
         peer_keys: PeerKeys::default(),
         excluded: Default::default(),
         forced_at: 0,
+        recovered_at: 0,
         ended: Default::default(),
         resharding: None,
         then: None,
@@ -314,7 +317,10 @@ fn put_schema(
         let detail = format!("Table {name} cannot move between memory and disk. Create a new table instead.");
         return Err(Refusal::BadSchema { detail });
     }
-    before.geo.check_schema(&schema).map_err(|detail| Refusal::BadSchema { detail })?;
+    let managed = schema.check_managed(&before.schema);
+    managed
+        .and_then(|()| before.geo.check_schema(&schema))
+        .map_err(|detail| Refusal::BadSchema { detail })?;
     let mut state = before.clone();
     // Increment the schema version even if the text is unchanged, so that every successful request
     // returns a new version.

@@ -109,6 +109,8 @@ pub struct CatalogState {
     pub excluded: BTreeMap<StoreId, HostId>,
     /// The version at which the catalog's Raft group last underwent forced recovery; 0 if never.
     pub forced_at: u64,
+    /// The version that recorded the last forced recovery of any Raft group; 0 if there was none.
+    pub recovered_at: u64,
     /// The Raft groups replaced by recent reshardings, each with the lineage of its committed
     /// entries once its leader has reported it. Replicas are checked against this lineage before
     /// removal.
@@ -146,6 +148,7 @@ impl Default for CatalogState {
             peer_keys: PeerKeys::default(),
             excluded: BTreeMap::new(),
             forced_at: 0,
+            recovered_at: 0,
             ended: BTreeMap::new(),
             resharding: None,
             then: None,
@@ -176,6 +179,12 @@ impl fmt::Debug for CatalogState {
 impl CatalogState {
     fn site(&self) -> SiteId {
         self.bootstrap_id.map_or(SiteId::UNKNOWN, |id| SiteId(id.0))
+    }
+
+    /// A value that changes whenever acknowledged writes may have been undone, by a restore or a
+    /// forced recovery.
+    pub fn timeline(&self) -> (u64, u64) {
+        (self.site().0, self.recovered_at)
     }
 
     /// This cell's current and former sites.
@@ -397,6 +406,7 @@ struct Body {
     peer_keys: PeerKeys,
     excluded: BTreeMap<StoreId, HostId>,
     forced_at: u64,
+    recovered_at: u64,
     ended: BTreeMap<RaftGroupId, Option<Lineage>>,
     resharding: Option<Resharding>,
     then: Option<Vec<Cohort>>,
@@ -424,6 +434,7 @@ impl From<CatalogState> for Body {
             peer_keys: state.peer_keys,
             excluded: state.excluded,
             forced_at: state.forced_at,
+            recovered_at: state.recovered_at,
             ended: state.ended,
             resharding: state.resharding,
             then: state.then,
@@ -456,6 +467,7 @@ impl TryFrom<Body> for CatalogState {
             peer_keys: body.peer_keys,
             excluded: body.excluded,
             forced_at: body.forced_at,
+            recovered_at: body.recovered_at,
             ended: body.ended,
             resharding: body.resharding,
             then: body.then,

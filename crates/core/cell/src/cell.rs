@@ -40,6 +40,7 @@ use futures_util::future::BoxFuture;
 use skein_catalog::geo::state::Admission;
 use skein_catalog::{Catalog, CatalogError, CatalogState, Command, Outcome, Requester};
 use skein_cohort::{MemoryWrite, RequestError};
+use skein_model::access::UserNumber;
 use skein_model::{
     Atlas, Backoff, CellId, Cost, HostId, PatchFault, Refusal, RowOp, Schema, TableId, Transaction, TxClock,
     TxId, Value, row_hash,
@@ -446,8 +447,18 @@ impl Cell {
         ops: Vec<RowOp>,
         deadline: Instant,
     ) -> BoxFuture<'_, Result<TxOutcome, RequestError>> {
+        self.write_ops_as(None, ops, deadline)
+    }
+
+    /// Like [`Cell::write_ops`], but records an author. The caller must check the permissions.
+    pub fn write_ops_as(
+        &self,
+        author: Option<UserNumber>,
+        ops: Vec<RowOp>,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<TxOutcome, RequestError>> {
         let id = self.draw_tx_id(&ops);
-        let tx = Transaction { id, id_from_client: false, condition: None, author: None, ops };
+        let tx = Transaction { id, id_from_client: false, condition: None, author, ops };
         Box::pin(self.write(tx, deadline))
     }
 

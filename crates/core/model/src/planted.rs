@@ -101,6 +101,12 @@ named! {
         UnreservedKey = "unreserved-key",
         /// Chunks are deleted although their row refers to them.
         LostPart = "lost-part",
+        /// An etcd writer commits without checking that the head is unchanged.
+        UnconditionalHead = "unconditional-head",
+        /// An etcd watch reports progress before it has sent the earlier events.
+        EarlyProgress = "early-progress",
+        /// An etcd writer acknowledges a keepalive without checking that it is still the writer.
+        UnconfirmedKeepalive = "unconfirmed-keepalive",
         /// A replica restored from an old copy of its directory resumes voting after 20 s without a
         /// leader.
         TimedTrust = "timed-trust",
@@ -136,6 +142,11 @@ impl Bug {
     /// Whether the bug appears only with indexes or large values.
     pub const fn is_in_data(self) -> bool {
         Bug::LostIndexRow as u8 <= self as u8 && self as u8 <= Bug::LostPart as u8
+    }
+
+    /// Whether the bug appears only through the etcd API.
+    pub const fn is_in_etcd(self) -> bool {
+        matches!(self, Bug::UnconditionalHead | Bug::EarlyProgress | Bug::UnconfirmedKeepalive)
     }
 
     /// Whether the bug manifests only when peers are restored from machine snapshots.

@@ -140,6 +140,8 @@ pub struct TableSchema {
     pub memory: Option<u64>,
     /// Whether the table is read-only for clients.
     pub read_only: bool,
+    /// Whether a feature of the server maintains the rows (`writes: server`). Implies `read_only`.
+    pub is_managed: bool,
     /// Whether backups include the table's rows.
     pub backed_up: bool,
 }
@@ -233,6 +235,34 @@ impl Schema {
     /// Whether a table is read-only for clients.
     pub fn is_read_only(&self, id: TableId) -> bool {
         self.special.get(&id).is_some_and(|table| table.read_only)
+    }
+
+    /// Whether a feature of the server maintains a table's rows.
+    pub fn is_managed(&self, id: TableId) -> bool {
+        self.special.get(&id).is_some_and(|table| table.is_managed)
+    }
+
+    /// Checks that managed tables keep their names, by which features find them, and that no table
+    /// which clients could write becomes managed.
+    ///
+    /// # Errors
+    ///
+    /// Returns a message for the administrator.
+    pub fn check_managed(&self, before: &Schema) -> Result<(), String> {
+        for (name, table) in before.tables().filter(|(_, table)| table.is_managed) {
+            // The change cannot be undone, so it has its own synonym of `yes`.
+            let is_released = || self.settings()[name].get("writes").is_some_and(|it| it == "released");
+            if !self.table(name).is_some_and(|it| it.id == table.id && (it.is_managed || is_released())) {
+                return Err(format!(
+                    "Table {name} is maintained by the server, so it must keep its name, its ID and `writes: \
+                     server`. To end that permanently, run `skein table set {name} --writes released`."
+                ));
+            }
+        }
+        match self.tables().find(|(_, it)| it.is_managed && !before.is_managed(it.id) && before.has(it.id)) {
+            Some((name, _)) => Err(format!("Table {name} is not new, so it cannot have `writes: server`.")),
+            None => Ok(()),
+        }
     }
 
     /// Whether backups include a table's rows.

@@ -41,7 +41,7 @@ struct Clients {
 /// A certificate that a client has presented.
 #[derive(Debug, Clone)]
 pub struct ClientCertificate {
-    /// The certificate's only DNS name or URI.
+    /// The certificate's only DNS name or URI or, if it has none, its common name.
     pub name: String,
     ends: SystemTime,
     ca_replaced: Arc<OnceLock<SystemTime>>,
@@ -136,7 +136,7 @@ impl Https {
     }
 
     /// Performs the handshake with a client. Also returns the client's certificate, if it presented
-    /// one with exactly one DNS name or URI.
+    /// one with an unambiguous name.
     pub async fn accept<S: AsyncRead + AsyncWrite + Unpin>(
         &self,
         stream: S,
@@ -152,15 +152,20 @@ impl Https {
     }
 }
 
-/// The DNS name or URI in a certificate, if it has exactly one of them.
+/// The DNS name or URI in a certificate, if it has exactly one of them. If it has none, its only
+/// common name is used.
 fn only_name(certificate: &CertificateDer<'_>) -> Option<String> {
     let (_, parsed) = x509_parser::parse_x509_certificate(certificate).ok()?;
-    let names = parsed.subject_alternative_name().ok()??;
-    let mut names = names.value.general_names.iter().filter_map(|name| match name {
+    let names = parsed.subject_alternative_name().ok()?;
+    let mut names = names.iter().flat_map(|it| &it.value.general_names).filter_map(|name| match name {
         GeneralName::DNSName(name) | GeneralName::URI(name) => Some(*name),
         _ => None,
     });
-    names.next().filter(|_| names.next().is_none()).map(str::to_owned)
+    if let Some(name) = names.next() {
+        return names.next().is_none().then(|| name.to_owned());
+    }
+    let mut names = parsed.subject().iter_common_name();
+    names.next().filter(|_| names.next().is_none())?.as_str().ok().map(str::to_owned)
 }
 
 #[cfg(test)]

@@ -23,10 +23,21 @@ use std::future::Future;
 use std::sync::Arc;
 use tokio::io::{AsyncRead, AsyncWrite};
 
+/// The character that replaces each byte of a malformed HTTP/2 authority. Browsers never send it,
+/// because they convert host names to lowercase.
+pub(crate) const MASKED_HOST: u8 = b'X';
+
 /// Handles the requests that arrive on connections.
 pub(crate) trait Handler: Send + Sync + 'static {
     /// Whether requests need an authenticated user.
     fn requires_users(&self) -> bool;
+
+    /// Whether the handler serves Skein's own API. Otherwise, an HTTP/1.1 connection can be neither
+    /// upgraded nor half-closed: a stream without heartbeats would never notice that its client
+    /// left.
+    fn is_native(&self) -> bool {
+        true
+    }
 
     /// Handles one request that arrived on `port` over `conn`.
     fn handle(

@@ -19,6 +19,7 @@ use crate::http::rows::RowName;
 use crate::http::{caching, cors, encoding, origin, strict};
 use crate::state::State;
 use crate::state::extensions::ValueRequest;
+use crate::state::listeners::{Client, ListenerHandler};
 use crate::state::routes::{self, Found, Route, RowPath, Target};
 use crate::state::view::View;
 use bytes::Bytes;
@@ -41,9 +42,20 @@ const REFRESH_WITHIN: Duration = Duration::from_millis(500);
 /// The maximum body size that is read and discarded for an unauthenticated client.
 const UNAUTHENTICATED_BODY_BYTES_MAX: u64 = 1 << 20;
 
-impl Handler for State {
+/// Serves one port. All ports use this type, so that the HTTP stack is compiled only once.
+pub(crate) struct Dispatcher {
+    pub(crate) state: Arc<State>,
+    /// The handler of a feature's port.
+    pub(crate) feature: Option<ListenerHandler>,
+}
+
+impl Handler for Dispatcher {
     fn requires_users(&self) -> bool {
-        self.asks_for_users()
+        self.state.asks_for_users()
+    }
+
+    fn is_native(&self) -> bool {
+        self.feature.is_none()
     }
 
     fn handle(
@@ -58,13 +70,16 @@ impl Handler for State {
 
 /// Handles one request.
 async fn handle(
-    state: &State,
+    Dispatcher { state, feature }: &Dispatcher,
     port: Port,
     conn: &Arc<Connection>,
     request: Request<RequestBody>,
 ) -> Response<Body> {
-    let started = Instant::now();
     let _in_flight = state.enter_flight();
+    if let Some(feature) = feature {
+        return feature(Client { state: state.clone(), conn: conn.clone() }, request).await;
+    }
+    let (state, started) = (&**state, Instant::now());
     let (parts, mut body) = request.into_parts();
     let id = sane_request_id(&parts.headers).cloned().unwrap_or_else(|| state.ids.next());
     let verb = Verb::of(&parts.method);
@@ -531,7 +546,7 @@ mod tests {
     #[test]
     fn what_a_connection_holds_for_its_request_is_small() {
         fn size_of_future<'a, F>(
-            _: impl Fn(&'a State, Port, &'a Arc<Connection>, Request<RequestBody>) -> F,
+            _: impl Fn(&'a Dispatcher, Port, &'a Arc<Connection>, Request<RequestBody>) -> F,
         ) -> usize {
             size_of::<F>()
         }

@@ -37,6 +37,7 @@ pub use config::{Access, AllowedOrigins, RequestConfig, ServerConfig};
 pub use server::{BindError, Server};
 pub use state::State;
 pub use state::extensions::{AwaitCopies, Extensions, FoundValue, Replication, ValueRequest, ValueRequests};
+pub use state::listeners::{Caller, Client, Listener, ListenerHandler};
 pub use state::metrics::{MetricsHandle, install_metrics};
 pub use state::monitor;
 pub use state::users::LongRead;

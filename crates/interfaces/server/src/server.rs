@@ -1,11 +1,13 @@
-//! The server's lifecycle: binds both ports, and runs until the last response is sent.
+//! The server's lifecycle: binds the ports, and runs until the last response is sent.
 
 use crate::config::ServerConfig;
 use crate::connection::accept::accept;
 use crate::connection::limits::TICK;
+use crate::dispatch::Dispatcher;
 use crate::http::route::Port;
 use crate::state::State;
 use crate::state::extensions::Extensions;
+use crate::state::listeners::{Listener, ListenerHandler};
 use crate::state::metrics::MetricsHandle;
 use crate::state::routes::Routes;
 use futures_util::future::BoxFuture;
@@ -49,17 +51,21 @@ const CONNECTIONS_MIN: usize = 64;
 /// retry.
 const BACKLOG: u32 = 4096;
 
+/// The sockets of a port, and its handler if it belongs to a feature.
+type BoundPort = (Vec<TcpListener>, Option<ListenerHandler>);
+
 /// An HTTP server that has bound its ports but is not yet serving requests.
 pub struct Server {
     state: Arc<State>,
-    data: Vec<TcpListener>,
-    admin: Vec<TcpListener>,
+    /// The data port, and the ports of features.
+    data: Vec<BoundPort>,
+    admin: BoundPort,
     http_addr: SocketAddr,
     admin_addr: SocketAddr,
 }
 
 impl Server {
-    /// Binds both ports. Clients can connect immediately, and are served once the server runs.
+    /// Binds the ports. Clients can connect immediately, and are served once the server runs.
     /// Requires a tokio runtime.
     ///
     /// Raises the process's open file limit as far as permitted. If it is still too low, the server
@@ -73,6 +79,10 @@ impl Server {
         fit_connections(&mut config, raise_open_files());
         let (data, http_addr) = listen(config.http_addr, "rows", "--http-addr")?;
         let (admin, admin_addr) = listen(config.admin_addr, "the admin API and console", "--admin-addr")?;
+        let (mut data, admin) = (vec![(data, None)], (admin, None));
+        for Listener { addr, what, flag, handler } in take(&mut extensions.listeners) {
+            data.push((listen(addr, what, flag)?.0, Some(handler)));
+        }
         // Record the actual ports, in case port 0 was configured.
         (config.http_addr, config.admin_addr) = (http_addr, admin_addr);
         let (routes, on_start) = (take(&mut extensions.routes), take(&mut extensions.on_start));
@@ -105,22 +115,25 @@ impl Server {
         let Server { state, data, admin, .. } = self;
         let (stop_data, data_stopped) = watch::channel(());
         let (stop_admin, admin_stopped) = watch::channel(());
-        let accept_all = |listeners: Vec<TcpListener>, port, stopped: watch::Receiver<()>| {
+        let accept_all = |ports: Vec<BoundPort>, port, stopped: watch::Receiver<()>| {
             let mut tasks = JoinSet::new();
-            for listener in listeners {
-                tasks.spawn(accept(
-                    state.clone(),
-                    state.connections.clone(),
-                    state.config.https.clone(),
-                    listener,
-                    port,
-                    stopped.clone(),
-                ));
+            for (listeners, feature) in ports {
+                let dispatcher = Arc::new(Dispatcher { state: state.clone(), feature });
+                for listener in listeners {
+                    tasks.spawn(accept(
+                        dispatcher.clone(),
+                        state.connections.clone(),
+                        state.config.https.clone(),
+                        listener,
+                        port,
+                        stopped.clone(),
+                    ));
+                }
             }
             tasks
         };
         let data = accept_all(data, Port::Data, data_stopped);
-        let admin = accept_all(admin, Port::Admin, admin_stopped);
+        let admin = accept_all(vec![admin], Port::Admin, admin_stopped);
         let sweeper = tokio::spawn(sweep(state.clone()));
         shutdown.await;
         state.stop();

@@ -1,6 +1,7 @@
 //! Server state shared by all requests, and the per-request [`View`] of that state.
 
 pub(crate) mod extensions;
+pub(crate) mod listeners;
 pub(crate) mod log_limits;
 mod logins;
 pub(crate) mod metrics;

@@ -172,6 +172,11 @@ impl GeoDocument {
         let table = schema.table(name).ok_or_else(|| {
             format!("this cell has no table {name}; create it with the same ID as in the other cells")
         })?;
+        if table.is_managed {
+            return Err(format!(
+                "table {name} is maintained by the server, so it cannot be replicated to other cells"
+            ));
+        }
         if table.memory.is_some() {
             return Err(format!(
                 "table {name} is kept in memory only, so it cannot be replicated to other cells"

@@ -6,7 +6,7 @@ use crate::peer::alerts::Alerts;
 use crate::peer::registry::PeerRequest;
 use crate::peer::stopping::stopped;
 use crate::rules::wire::Service;
-use crate::tasks::runner::{Job, OnStop};
+use crate::tasks::runner::{Job, OnStop, Placement};
 use bytes::Bytes;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
@@ -43,6 +43,11 @@ impl Cell {
             Some(LedSlice { slice: place.slice, group: place.group, term: role.term })
         };
         (0..routes.len()).filter_map(led).collect()
+    }
+
+    /// Whether this peer leads the cohort that owns a row hash.
+    pub fn leads(&self, hash: u32) -> bool {
+        Placement::LeaderOf(hash).includes(&self.peer)
     }
 
     /// Subscribes to new events written to a slice. Returns `None` if the replica no longer exists.

@@ -339,7 +339,15 @@ impl Scan {
 
     /// Returns the next row versions, limited to `rows_max` versions and about `bytes_max` bytes of
     /// values. An empty result means that the scan is complete.
-    pub async fn next(&mut self, rows_max: usize, bytes_max: usize) -> Result<Vec<ScanRow>, RequestError> {
+    pub fn next(
+        &mut self,
+        rows_max: usize,
+        bytes_max: usize,
+    ) -> BoxFuture<'_, Result<Vec<ScanRow>, RequestError>> {
+        Box::pin(self.next_rows(rows_max, bytes_max))
+    }
+
+    async fn next_rows(&mut self, rows_max: usize, bytes_max: usize) -> Result<Vec<ScanRow>, RequestError> {
         let budget = ChunkBudget { rows: rows_max, bytes: bytes_max };
         let rest = &self.rest;
         if let ScanRows::Here(scan, cohort) = &self.rows
@@ -367,7 +375,7 @@ impl Scan {
                             || rest.places.iter().any(|at| rest.router.place_again(at).is_err()) =>
                     {
                         self.rows = from_leaders();
-                        Box::pin(self.next(rows_max, bytes_max)).await
+                        self.next(rows_max, bytes_max).await
                     }
                     Err(error) => Err(error),
                 }

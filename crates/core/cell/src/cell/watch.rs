@@ -299,7 +299,15 @@ impl Watch {
     /// [`RequestError::Gone`] if the client was so slow, or a pass took so long, that the required
     /// history is gone. Other errors if the cell's cohorts have changed or cannot be reached. The
     /// client can start a new watch from the last closed timestamp.
-    pub async fn next(&mut self, rows_max: usize, bytes_max: usize) -> Result<WatchEvent, RequestError> {
+    pub fn next(
+        &mut self,
+        rows_max: usize,
+        bytes_max: usize,
+    ) -> BoxFuture<'_, Result<WatchEvent, RequestError>> {
+        Box::pin(self.next_event(rows_max, bytes_max))
+    }
+
+    async fn next_event(&mut self, rows_max: usize, bytes_max: usize) -> Result<WatchEvent, RequestError> {
         loop {
             match &mut self.stage {
                 Stage::Passing(pass) => {

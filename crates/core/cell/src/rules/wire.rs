@@ -66,6 +66,8 @@ pub enum Service {
     Recovery = 12,
     /// Whether a replica can take over the leadership of its cohort without delaying requests.
     ReadyToLead = 13,
+    /// Requests for the writer of an etcd space.
+    Etcd = 14,
 }
 
 /// The maximum number of rows in a scan chunk.

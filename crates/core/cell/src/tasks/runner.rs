@@ -61,7 +61,7 @@ pub enum Placement {
 }
 
 impl Placement {
-    fn includes(self, peer: &PeerState) -> bool {
+    pub(crate) fn includes(self, peer: &PeerState) -> bool {
         match self {
             Placement::EveryPeer => true,
             Placement::LeaderOf(hash) => {

@@ -42,6 +42,9 @@ pub enum SchemaFault {
          found"
     )]
     Memory,
+    /// A managed table has a setting that is meant for the rows of clients.
+    #[error("A table with writes : server cannot have expire, keep : memory, backup : no or an index, at")]
+    Managed,
     /// The field `writes` or `backup` is neither `yes` nor `no`.
     #[error("Expected yes or no, but found")]
     YesOrNo,

@@ -118,8 +118,12 @@ impl SchemaParser<'_> {
                 backup = self
                     .field("backup", backup, |it| it.one_word("backup", |word| either(word, "yes", "no")));
             } else if self.cursor.is_word("writes") {
-                writes = self
-                    .field("writes", writes, |it| it.one_word("writes", |word| either(word, "yes", "no")));
+                let known = |it: &mut Self| {
+                    it.one_word("writes", |word| {
+                        ["yes", "no", "server", "released"].into_iter().find(|it| *it == word)
+                    })
+                };
+                writes = self.field("writes", writes, known);
             } else if self.cursor.is_word("expire") {
                 expire = self.field("expire", expire, Self::expire);
             } else if self.cursor.is_word("compress") {
@@ -144,6 +148,11 @@ impl SchemaParser<'_> {
         if keep != Field::Faulty && (keep == Field::Given(true)) == (size == Field::Absent) {
             self.cursor.fault_here(SchemaFault::Memory);
         }
+        let is_managed = writes == Field::Given("server");
+        let loses_rows = size != Field::Absent || expire != Field::Absent || backup == Field::Given(false);
+        if is_managed && (loses_rows || !indexes.is_empty()) {
+            self.cursor.fault_here(SchemaFault::Managed);
+        }
         self.cursor.close_clause();
         if let Field::Given(id) = id {
             let retain = if let Field::Given(retain) = retain { retain } else { Retain::default() };
@@ -151,11 +160,11 @@ impl SchemaParser<'_> {
             let expire = if let Field::Given(expire) = expire { expire } else { None };
             let memory = if let Field::Given(size) = size { Some(size) } else { None };
             let backed_up = memory.is_none() && backup != Field::Given(false);
-            let read_only = writes == Field::Given(false);
+            let read_only = is_managed || writes == Field::Given("no");
             self.configure(id, indexes, compress == Field::Given(true), memory.is_some());
             self.parsed.tables.insert(
                 name.to_owned(),
-                TableSchema { id, retain, audits_reads, expire, memory, read_only, backed_up },
+                TableSchema { id, retain, audits_reads, expire, memory, read_only, is_managed, backed_up },
             );
         }
         Some(())

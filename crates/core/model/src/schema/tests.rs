@@ -74,6 +74,7 @@ fn tables_are_found_by_name_and_retentions_by_id() {
             retain: Retain::SinceYesterday,
             memory: None,
             read_only: false,
+            is_managed: false,
             backed_up: true,
             audits_reads: false,
             expire: None
@@ -87,6 +88,7 @@ fn tables_are_found_by_name_and_retentions_by_id() {
             retain: week,
             memory: None,
             read_only: false,
+            is_managed: false,
             backed_up: true,
             audits_reads: false,
             expire: None
@@ -418,7 +420,7 @@ proptest! {
             }
             let (written, retain) = written(name, *id, style);
             text.push_str(&written);
-            expected.push((name.as_str(), TableSchema { id: TableId(*id), retain, memory: None, read_only: false, backed_up: true, audits_reads: false, expire: None }));
+            expected.push((name.as_str(), TableSchema { id: TableId(*id), retain, memory: None, read_only: false, is_managed: false, backed_up: true, audits_reads: false, expire: None }));
         }
         let read = Schema::parse(&text);
         prop_assert!(read.is_ok(), "{}\n{:?}", text, read);
@@ -503,4 +505,30 @@ fn indexes_are_settings_that_survive_a_round_trip() {
         assert!(schema.with_settings("t", &settings(&[(wrong.0, Some(wrong.1))])).is_err(), "{wrong:?}");
     }
     assert!(Schema::parse("table t { id: 1; keep: memory; size: 1MiB; index: a; };").is_err());
+}
+
+#[test]
+fn a_managed_table_is_created_as_such_and_keeps_its_name() {
+    let managed = "table a { id: 1; writes: server; };";
+    let allows =
+        |before, after| Schema::parse(after).unwrap().check_managed(&Schema::parse(before).unwrap()).is_ok();
+    assert!(
+        allows("", managed)
+            && allows(managed, managed)
+            && allows(managed, "table a { id: 1; writes: released; };")
+    );
+    assert!(!allows("table a { id: 1; writes: no; };", managed));
+    for after in [
+        "",
+        "table a { id: 1; writes: yes; };",
+        "table b { id: 1; writes: server; };",
+        "table a { id: 2; writes: server; };",
+    ] {
+        assert!(!allows(managed, after), "{after}");
+    }
+    assert!(Schema::parse(managed).unwrap().is_read_only(TableId(1)));
+    for setting in ["expire: 1h", "backup: no", "index: x", "keep: memory; size: 1MiB"] {
+        let error = Schema::parse(&format!("table a {{ id: 1; writes: server; {setting}; }};")).unwrap_err();
+        assert!(error.to_string().contains("writes : server"), "{error}");
+    }
 }

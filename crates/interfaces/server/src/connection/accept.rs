@@ -126,7 +126,7 @@ async fn serve_http1<H: Handler, S: ByteStream>(
             .header_read_timeout(None)
             // A client may half-close the connection after its request and still receive the
             // response. Writing fails if the client has disconnected completely.
-            .half_close(true)
+            .half_close(handler.is_native())
             .max_header_size(HEAD_BYTES_MAX)
             .max_buf_size(BUFFER_BYTES_MAX)
             .serve_connection(TokioIo::new(socket), service)
@@ -155,7 +155,8 @@ async fn answer<H: Handler>(
     upgrade: &Mutex<Option<Upgrade>>,
 ) -> Result<Response<Body>, Infallible> {
     let busy = conn.busy();
-    let shares = (port == Port::Data).then(|| shared::requested(&mut request)).flatten();
+    let shares =
+        (port == Port::Data && handler.is_native()).then(|| shared::requested(&mut request)).flatten();
     let mut response = handler.handle(port, conn, request.map(RequestBody::Arriving)).await;
     response.body_mut().keep_while_streaming(busy);
     Ok(match shares {

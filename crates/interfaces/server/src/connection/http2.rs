@@ -66,7 +66,7 @@ pub(super) fn serve<H: Handler, S: ByteStream>(
     let (spawner, spawned) = mpsc::unbounded_channel();
     let mut tasks = Tasks { spawned, running: FuturesUnordered::new() };
     let session = Arc::new(Session::new(conn.clone(), spawner));
-    let socket = Arc::new(Mutex::new(Socket::new(socket)));
+    let socket = Arc::new(Mutex::new(Socket::new(socket, handler.is_native())));
     let service = StreamService { handler, session: session.clone() };
     let connection = Builder::new(StreamExecutor(session.clone()))
         .max_concurrent_streams(STREAMS_MAX as u32)
@@ -155,6 +155,7 @@ impl Watchdog {
         cx: &mut Context<'_>,
     ) -> Poll<io::Result<()>> {
         let is_flushed = socket.end_turn(cx)?;
+        socket.allow_control_frames(self.session.new_chunks.swap(0, Ordering::Relaxed));
         let sparse = socket.sparse_buffers();
         if self.session.sparse_buffers.swap(sparse, Ordering::Relaxed) != sparse || self.pinned.is_some() {
             self.pinned = None;

@@ -186,7 +186,7 @@ impl Connection {
     }
 
     /// Closes the connection once its in-flight requests have completed.
-    pub(super) fn drain(&self) {
+    pub(crate) fn drain(&self) {
         if self.order.load(Ordering::Relaxed) == RUN {
             self.give(DRAIN);
         }

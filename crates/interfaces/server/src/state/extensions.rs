@@ -2,6 +2,7 @@
 //! not depend on any feature crate.
 
 use super::State;
+use super::listeners::Listener;
 use super::routes::Route;
 use super::view::View;
 use crate::http::body::Body;
@@ -24,6 +25,8 @@ type StartHook = Box<dyn FnOnce(Weak<State>) + Send + Sync>;
 pub struct Extensions {
     /// Additional routes for the route table.
     pub routes: Vec<Route>,
+    /// Additional ports with their own protocols.
+    pub listeners: Vec<Listener>,
     /// Feature state, keyed by type. Handlers access it through [`View::shared`].
     pub shared: http::Extensions,
     /// The replication hook. Without it, requests that involve other cells are rejected.

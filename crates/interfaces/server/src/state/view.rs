@@ -255,10 +255,17 @@ impl View<'_> {
             return Ok(());
         }
         let name = schema.name_of(table).unwrap_or_default();
-        let detail = format!(
-            "Table {name} is read-only. Nothing changed. To allow writes, run `skein table set {name} \
-             --writes yes`."
-        );
+        let detail = match schema.is_managed(table) {
+            true => {
+                format!(
+                    "Table {name} is maintained by the server, so use its API, such as etcdctl. Nothing changed."
+                )
+            }
+            false => format!(
+                "Table {name} is read-only. Nothing changed. To allow writes, run `skein table set {name} \
+                 --writes yes`."
+            ),
+        };
         Err(Problem::new(Kind::ReadOnlyTable, detail))
     }
 
@@ -356,6 +363,14 @@ impl View<'_> {
         let change = AccessChange::NumberUser { name: user.name().to_owned() };
         self.state.cell.admin().change_access(change, self.deadline()).await?;
         self.state.present(self.user)
+    }
+
+    /// Ensures that an externally authenticated user has a user number.
+    pub fn number_user(&self) -> BoxFuture<'_, HttpResult<()>> {
+        Box::pin(async move {
+            let user = self.numbered(self.present_user()?).await?;
+            if user.number().is_none() { Err(RequestError::StaleAccess.into()) } else { Ok(()) }
+        })
     }
 
     /// Returns a transaction's outcome, aborting the transaction if it is undecided.

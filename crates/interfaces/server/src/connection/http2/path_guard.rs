@@ -7,6 +7,11 @@
 //!
 //! This protects clients from a mistake, and is not a security boundary: it recognises `:path` by
 //! its index in the static table, which is how encoders refer to it.
+//!
+//! On the ports of features, it also masks an `:authority` that starts with `#`, for which the
+//! parser would reset the stream. Version 3.5.0 of etcd's Go client sends `#initially=[ENDPOINTS]`.
+
+use crate::connection::MASKED_HOST;
 
 /// The number of Huffman codes of each length from 1 to 30 bits (RFC 7541, appendix B).
 const CODES: [u8; 30] =
@@ -26,6 +31,10 @@ pub(super) struct PathGuard {
     /// The remaining bytes of the current string.
     string_bytes: u64,
     is_path: bool,
+    /// Whether the next byte of a string is the first of an `:authority` that may be masked.
+    starts_authority: bool,
+    is_masked: bool,
+    masks_authority: bool,
     is_huffman: bool,
     /// The length of the incomplete Huffman code, and its rank among those of that length.
     code: (usize, u8),
@@ -34,6 +43,10 @@ pub(super) struct PathGuard {
 }
 
 impl PathGuard {
+    pub(super) fn new(masks_authority: bool) -> PathGuard {
+        PathGuard { masks_authority, ..PathGuard::default() }
+    }
+
     /// Processes the next bytes of a header block. Malformed input is left to the decoder.
     pub(super) fn scan(&mut self, block: &mut [u8]) {
         for byte in block {
@@ -46,6 +59,8 @@ impl PathGuard {
                 self.string_bytes -= 1;
                 if self.is_path {
                     self.check(byte);
+                } else {
+                    self.mask(byte);
                 }
             } else if self.strings != 0 {
                 self.strings -= 1;
@@ -61,6 +76,7 @@ impl PathGuard {
                 self.fields += 1;
                 let index = self.integer(*byte, mask);
                 (self.is_length, self.is_path) = (false, matches!(index, 4 | 5));
+                (self.starts_authority, self.is_masked) = (self.masks_authority && index == 1, false);
                 self.strings = if is_literal { 1 + u8::from(index == 0) } else { 0 };
             }
         }
@@ -69,6 +85,16 @@ impl PathGuard {
     fn integer(&mut self, first: u8, mask: u8) -> u8 {
         self.shift = (first & mask == mask).then_some(0);
         first & mask
+    }
+
+    /// Replaces every byte with `X`, whose Huffman code also has eight bits. Encoders use Huffman
+    /// codes only if they are shorter, so the entry in the dynamic table does not grow.
+    fn mask(&mut self, byte: &mut u8) {
+        let (first, mask) = if self.is_huffman { (0xFF, 0xFC) } else { (b'#', MASKED_HOST) };
+        self.is_masked |= std::mem::take(&mut self.starts_authority) && *byte == first;
+        if self.is_masked {
+            *byte = mask;
+        }
     }
 
     fn check(&mut self, byte: &mut u8) {
@@ -94,6 +120,13 @@ mod tests {
     fn every_sequence_of_bits_ends_in_a_code() {
         assert_eq!(CODES.iter().fold(1, |unused, codes| 2 * unused - codes), 0);
         assert_eq!(CODES.iter().map(|codes| usize::from(*codes)).sum::<usize>(), 257);
+    }
+
+    #[test]
+    fn only_an_authority_that_starts_with_a_hash_is_masked() {
+        let mut block = *b"\x41\x02#a\x41\x02a#\x41\x82\xFF\xAF\x42\x01#";
+        PathGuard::new(true).scan(&mut block);
+        assert_eq!(&block, b"\x41\x02XX\x41\x02a#\x41\x82\xFC\xFC\x42\x01#");
     }
 
     #[test]

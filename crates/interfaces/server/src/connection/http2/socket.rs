@@ -160,7 +160,7 @@ pub(super) struct Socket<S> {
 }
 
 impl<S: ByteStream> Socket<S> {
-    pub(super) fn new(stream: Watched<S>) -> Self {
+    pub(super) fn new(stream: Watched<S>, is_native: bool) -> Self {
         let frames = FrameScanner {
             header: [0; 9],
             header_bytes: 0,
@@ -170,7 +170,7 @@ impl<S: ByteStream> Socket<S> {
             head_continues: true,
             last_stream: 0,
             is_trailers: false,
-            paths: PathGuard::default(),
+            paths: PathGuard::new(!is_native),
             padding: 0,
             sparse_buffers: 0,
             bytes_since_data: 0,
@@ -189,6 +189,12 @@ impl<S: ByteStream> Socket<S> {
     /// The number of read buffers in which small DATA frames have arrived so far.
     pub(super) fn sparse_buffers(&self) -> usize {
         self.frames.sparse_buffers
+    }
+
+    /// Allows additional control frames. gRPC clients send a PING whenever they receive data, to
+    /// estimate the bandwidth-delay product.
+    pub(super) fn allow_control_frames(&mut self, count: usize) {
+        self.frames.control_frames = self.frames.control_frames.saturating_sub(count as u32);
     }
 
     /// Sends the output of this turn. Returns `false` if some of it must wait for the client.

@@ -49,6 +49,8 @@ pub(super) struct Session {
     is_closing: AtomicBool,
     /// The number of read buffers in which small DATA frames have arrived.
     pub(super) sparse_buffers: Arc<AtomicUsize>,
+    /// The number of response chunks produced since the last turn.
+    pub(super) new_chunks: AtomicUsize,
 }
 
 struct StreamEntry {
@@ -60,8 +62,8 @@ struct StreamEntry {
 
 impl Session {
     pub(super) fn new(conn: Arc<Connection>, spawner: UnboundedSender<BoxFuture<'static, ()>>) -> Self {
-        let (entries, streams, window_bytes, is_closing, sparse_buffers) = Default::default();
-        Self { conn, spawner, entries, streams, window_bytes, is_closing, sparse_buffers }
+        let (entries, streams, window_bytes, is_closing, sparse_buffers, new_chunks) = Default::default();
+        Self { conn, spawner, entries, streams, window_bytes, is_closing, sparse_buffers, new_chunks }
     }
 
     pub(super) fn is_idle(&self) -> bool {
@@ -316,6 +318,7 @@ impl http_body::Body for ResponseBody {
         let ResponseBody { body, stream } = self.get_mut();
         let chunk = |bytes: Bytes| {
             stream.unsent_chunks.fetch_add(1, Relaxed);
+            stream.session.new_chunks.fetch_add(1, Relaxed);
             Chunk { bytes, stream: stream.clone() }
         };
         if let Body::Bytes(bytes) = &mut *body

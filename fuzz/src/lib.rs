@@ -39,7 +39,7 @@ use std::str::from_utf8;
 pub type Target = fn(&[u8]);
 
 /// All targets by name. Each target's seed directory has the same name.
-pub const TARGETS: [(&str, Target); 30] = [
+pub const TARGETS: [(&str, Target); 31] = [
     ("schema", schema),
     ("access", access),
     ("atlas", atlas),
@@ -70,6 +70,7 @@ pub const TARGETS: [(&str, Target); 30] = [
     ("chunks", chunks),
     ("backup", backup),
     ("apps", apps),
+    ("etcd", etcd),
 ];
 
 /// Parses a schema. It must either round-trip or produce printable errors.
@@ -280,6 +281,11 @@ pub fn greeting(data: &[u8]) {
 /// Fuzzes app manifests, schedules and worker reports.
 pub fn apps(data: &[u8]) {
     skein_apps::fuzzing::manifests_and_reports(data);
+}
+
+/// Requests of the etcd API, as protobuf and as JSON.
+pub fn etcd(data: &[u8]) {
+    skein_etcd::fuzzing::requests(data);
 }
 
 /// Fuzzes messages between Raft replicas, including snapshot chunks.

@@ -1,6 +1,8 @@
 //! The server's settings. Flags override the environment, which overrides `skein.toml`, which
 //! overrides [`Config::default`].
 
+mod etcd;
+
 use crate::data_dir::{CONFIG_FILE, TLS_DIR};
 use crate::joined::Joined;
 use crate::memory::{Available, BUDGET_BYTES_MIN, LimitSource, Split};
@@ -46,6 +48,14 @@ pub struct Config {
     pub http_addr: String,
     /// The HTTP listen address for administration.
     pub admin_addr: String,
+    /// The listen addresses for the etcd API, each given as `[SPACE=]ADDR`.
+    pub etcd_addr: Vec<String>,
+    /// The advertised addresses for `etcd_addr`, in the same form.
+    pub advertise_etcd_addr: Vec<String>,
+    /// The interval between progress notifications on idle etcd watches.
+    pub etcd_progress_interval: Span,
+    /// The maximum number of operations in a branch of an etcd transaction.
+    pub etcd_max_txn_ops: usize,
     /// The listen address for peer connections. Default: `:6278`, or none if `solo` is set.
     pub peer_addr: Option<String>,
     /// The peer address advertised to other peers. Default: `peer_addr` or, if that is a wildcard
@@ -133,6 +143,10 @@ impl Default for Config {
             allow_origin: Vec::new(),
             http_addr: ":7070".into(),
             admin_addr: ":9990".into(),
+            etcd_addr: Vec::new(),
+            advertise_etcd_addr: Vec::new(),
+            etcd_max_txn_ops: 128,
+            etcd_progress_interval: Span(Duration::from_secs(5)),
             peer_addr: None,
             share_peer_addr: None,
             hail: Vec::new(),
@@ -211,6 +225,12 @@ pub struct CheckedConfig {
     pub http_addr: SocketAddr,
     /// Listen address for administration.
     pub admin_addr: SocketAddr,
+    /// The addresses of the etcd API.
+    pub etcd_addrs: Vec<etcd::EtcdAddr>,
+    /// See [`Config::etcd_progress_interval`].
+    pub etcd_progress_interval: Duration,
+    /// See [`Config::etcd_max_txn_ops`].
+    pub etcd_max_txn_ops: usize,
     /// Listen address for peer connections. `None` disables the peer port.
     pub peer_addr: Option<SocketAddr>,
     /// The advertised peer address, if configured.
@@ -364,12 +384,18 @@ impl Config {
         if settings.share_peer_addr.is_some() {
             self.share_peer_addr.clone_from(&settings.share_peer_addr);
         }
-        if !settings.allow_origin.is_empty() {
-            self.allow_origin.clone_from(&settings.allow_origin);
+        for (over, under) in [
+            (&settings.allow_origin, &mut self.allow_origin),
+            (&settings.hail, &mut self.hail),
+            (&settings.etcd_addr, &mut self.etcd_addr),
+            (&settings.advertise_etcd_addr, &mut self.advertise_etcd_addr),
+        ] {
+            if !over.is_empty() {
+                under.clone_from(over);
+            }
         }
-        if !settings.hail.is_empty() {
-            self.hail.clone_from(&settings.hail);
-        }
+        lay(&settings.etcd_progress_interval, &mut self.etcd_progress_interval);
+        lay(&settings.etcd_max_txn_ops, &mut self.etcd_max_txn_ops);
         self.find = settings.find.or(self.find);
         lay(&settings.find_ttl, &mut self.find_ttl);
         for (over, under) in [
@@ -448,6 +474,8 @@ impl Config {
                 )));
             }
         }
+        let etcd_addrs =
+            etcd::check(&self, [http_addr, admin_addr].into_iter().chain(peer_addr).collect(), everywhere)?;
         let searches = [
             ("hail", !self.hail.is_empty()),
             ("hail_file", self.hail_file.is_some()),
@@ -551,7 +579,8 @@ impl Config {
             )));
         }
         let ticket_name = self.joined.as_ref().map(|joined| joined.name.clone());
-        let access = match [http_addr, admin_addr].iter().all(|addr| is_loopback(addr.ip())) {
+        let mut for_clients = etcd_addrs.iter().map(|it| it.addr).chain([http_addr, admin_addr]);
+        let access = match for_clients.all(|addr| is_loopback(addr.ip())) {
             _ if self.open => Access::Everybody,
             _ if self.joined.is_some() => Access::Users,
             true => Access::ThisMachine,
@@ -592,6 +621,9 @@ impl Config {
             first_admin: self.joined.as_ref().and_then(Joined::first_admin),
             http_addr,
             admin_addr,
+            etcd_addrs,
+            etcd_progress_interval: self.etcd_progress_interval.0,
+            etcd_max_txn_ops: self.etcd_max_txn_ops,
             request_timeout: timeout,
             confirm_reads: self.confirm_reads,
             lead_last: self.lead_last,
@@ -659,6 +691,9 @@ fn resolve(name: &str, text: &str, everywhere: bool) -> Result<SocketAddr, Confi
              127.0.0.1:7070"
         ))
     };
+    if text.contains("://") {
+        return Err(wrong("it must not start with a scheme, such as http://".into()));
+    }
     let is_port = !text.is_empty() && text.bytes().all(|b| b.is_ascii_digit());
     if let Some(port) = text.strip_prefix(':').or(is_port.then_some(text)) {
         let port: u16 = port.parse().map_err(|_| wrong("the port is not a number from 0 to 65535".into()))?;

@@ -17,6 +17,8 @@ pub struct FeatureSettings {
     pub backups: Option<skein_backup::Target>,
     /// The memory for the built-in workers of apps.
     pub worker_bytes: u64,
+    /// The addresses of the etcd API.
+    pub etcd: Vec<skein_etcd::Endpoint>,
 }
 
 /// Starts the jobs of all features, and returns their routes and hooks.
@@ -27,6 +29,7 @@ pub fn install(cell: &Cell, settings: FeatureSettings) -> Extensions {
     skein_backup::install(cell, &mut server, settings.backups);
     skein_geo::install(cell, &mut server, Arc::new(HttpLinks::new(settings.credentials)));
     skein_apps::install(cell, &mut server, settings.worker_bytes);
+    skein_etcd::install(cell, &mut server, settings.etcd);
     server
 }
 

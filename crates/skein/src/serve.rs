@@ -192,7 +192,10 @@ fn take_directory(args: &ServeArgs) -> Result<Lock, DataDirError> {
 fn check_addresses(config: &CheckedConfig) -> Result<(), BindError> {
     let rows = (Some(config.http_addr), "rows", "--http-addr");
     let admin = (Some(config.admin_addr), "administration", "--admin-addr");
-    for (addr, what, flag) in [rows, admin, (config.peer_addr, "peers", "--peer-addr")] {
+    let etcd = config.etcd_addrs.iter().map(|it| (Some(it.addr), "the etcd API", "--etcd-addr"));
+    for (addr, what, flag) in
+        [rows, admin, (config.peer_addr, "peers", "--peer-addr")].into_iter().chain(etcd)
+    {
         if let Some(addr) = addr {
             TcpListener::bind(addr).map_err(|source| BindError { addr, what, flag, source })?;
         }
@@ -201,10 +204,13 @@ fn check_addresses(config: &CheckedConfig) -> Result<(), BindError> {
 }
 
 fn in_use(dir: &Path, error: &BindError) -> CliError {
-    CliError::new(Exit::Failed, format!("cannot serve {}", dir.display())).because_of(error).next(
-        "stop the process that uses this address, or choose other ports: --http-addr :7071 --admin-addr \
-         :9991 --peer-addr :6279",
-    )
+    let ports = match error.flag {
+        "--etcd-addr" => "--etcd-addr :12379",
+        _ => "--http-addr :7071 --admin-addr :9991 --peer-addr :6279",
+    };
+    CliError::new(Exit::Failed, format!("cannot serve {}", dir.display()))
+        .because_of(error)
+        .next(format!("stop the process that uses this address, or choose other ports: {ports}"))
 }
 
 fn take_identity(args: &ServeArgs, lock: &mut Lock) -> Result<Identity, DataDirError> {
@@ -252,7 +258,12 @@ fn keep_addresses(dir: &Path, settings: &Settings) -> Result<(), DataDirError> {
     let secret = settings.secret_file.as_ref().and_then(|path| std::path::absolute(path).ok());
     let secret =
         secret.and_then(|path| Some(format!("secret_file = {}\n", serde_json::to_string(&path).ok()?)));
-    let lines: String = open.into_iter().chain(secret).chain(given.into_iter().filter_map(line)).collect();
+    let mut lines: String =
+        open.into_iter().chain(secret).chain(given.into_iter().filter_map(line)).collect();
+    let lists = [("etcd_addr", &settings.etcd_addr), ("advertise_etcd_addr", &settings.advertise_etcd_addr)];
+    lines.extend(
+        lists.iter().filter(|it| !it.1.is_empty()).map(|(name, addrs)| format!("{name} = {addrs:?}\n")),
+    );
     if lines.is_empty() || dir.join(CONFIG_FILE).exists() {
         return Ok(());
     }
@@ -277,11 +288,20 @@ async fn serve(
     tokio::spawn(watch_signals(Stops::listen(), stopper.clone()).boxed());
 
     let metrics = install_metrics();
-    for addr in [&mut config.http_addr, &mut config.admin_addr] {
+    let etcd_addrs = config.etcd_addrs.iter_mut().map(|it| &mut it.addr);
+    for addr in [&mut config.http_addr, &mut config.admin_addr].into_iter().chain(etcd_addrs) {
         settle_port(addr)
             .map_err(|e| cannot().because(format!("cannot find a free port on {addr}")).because_of(&e))?;
     }
     let share_http_addr = config.share_http_addr.clone().unwrap_or_else(|| config.http_addr.to_string());
+    let etcd = config.etcd_addrs.iter().map(|it| skein_etcd::Endpoint {
+        space: it.space.clone(),
+        addr: it.addr,
+        url: it.url(config.scheme(), config.http_addr, &share_http_addr),
+        progress_interval: config.etcd_progress_interval,
+        txn_ops_max: config.etcd_max_txn_ops,
+    });
+    let etcd = etcd.collect();
     let mut options = CellOptions::new(args.dir.clone(), identity.host, identity.cell);
     let log_cache = (config.memory.write_buffer / 4).min(LOG_CACHE_BYTES_MAX);
     options.store = identity.store;
@@ -376,7 +396,7 @@ async fn serve(
     };
     let credentials = config.group_credentials.clone().unwrap_or_else(|| args.dir.join(CREDENTIALS_DIR));
     let worker_bytes = memory::Available::detect(Path::new("/")).bytes / 10;
-    let extensions = features::install(&cell, FeatureSettings { credentials, backups, worker_bytes });
+    let extensions = features::install(&cell, FeatureSettings { credentials, backups, worker_bytes, etcd });
     features::prepare(&extensions).await;
     let server = match Server::bind(server_config, cell.clone(), extensions, metrics) {
         Ok(server) => server,
@@ -548,6 +568,11 @@ fn welcome(
         Access::Everybody => "   (open: without users, anyone on the network can change everything)",
         Access::ThisMachine | Access::Users => "",
     };
+    let etcd = config
+        .etcd_addrs
+        .iter()
+        .map(|it| format!("{:10} {scheme}://{}\n  ", it.space.table(), local(it.addr)));
+    let etcd: String = etcd.collect();
     let memory = config.memory;
     let of = match config.available.source {
         LimitSource::Ram => "this machine's",
@@ -557,7 +582,7 @@ fn welcome(
     format!(
         "skein {version}{solo}\n  host       {host}, cell {cell}\n  directory  {dir}\n  rows       {scheme}://{http}{open}\n  \
          peers      {peers}\n  admin      {scheme}://{admin}\n  console    {scheme}://{admin}/console/\n  \
-         memory     {budget} ({setting}; {of} {available})",
+         {etcd}memory     {budget} ({setting}; {of} {available})",
         version = crate::VERSION,
         peers = match (config.peer_addr, peer) {
             (None, _) => "no connections: this host is the whole cell".to_owned(),

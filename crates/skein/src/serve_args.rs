@@ -119,6 +119,20 @@ pub struct Settings {
     /// Listen address for administration, metrics and health checks [default: :9990]
     #[arg(long, value_name = "ADDR", env = "SKEIN_ADMIN_ADDR")]
     pub admin_addr: Option<String>,
+    /// Serve the etcd v3 API on this address, such as :2379. Repeat with SPACE= for independent
+    /// sets of keys [default: off]
+    #[arg(long, value_name = "[SPACE=]ADDR", env = "SKEIN_ETCD_ADDR", value_delimiter = ',')]
+    pub etcd_addr: Vec<String>,
+    /// Address reported in etcd's member list [default: the host of --advertise-http-addr, with the
+    /// port of --etcd-addr]
+    #[arg(long, value_name = "[SPACE=]ADDR", env = "SKEIN_ADVERTISE_ETCD_ADDR", value_delimiter = ',')]
+    pub advertise_etcd_addr: Vec<String>,
+    /// Interval between progress notifications on idle etcd watches [default: 5s]
+    #[arg(long, value_name = "DURATION", env = "SKEIN_ETCD_PROGRESS_INTERVAL", hide_short_help = true)]
+    pub etcd_progress_interval: Option<Span>,
+    /// Maximum number of operations in a branch of an etcd transaction [default: 128]
+    #[arg(long, value_name = "N", env = "SKEIN_ETCD_MAX_TXN_OPS", hide_short_help = true)]
+    pub etcd_max_txn_ops: Option<usize>,
     /// Listen address for connections from other peers [default: :6278; none with --solo]
     #[arg(long, value_name = "ADDR", env = "SKEIN_PEER_ADDR")]
     pub peer_addr: Option<String>,

@@ -16,6 +16,27 @@ fn message(result: Result<impl Sized, ConfigError>) -> String {
 }
 
 #[test]
+fn an_etcd_address_that_other_machines_can_reach_requires_authentication() {
+    let access = |addr| file(&format!("etcd_addr = ['{addr}']")).unwrap().check(MACHINE).unwrap().access;
+    assert_eq!([":2379", "events=0.0.0.0:2379"].map(access), [Access::ThisMachine, Access::Users]);
+}
+
+#[test]
+fn conflicting_etcd_settings_are_rejected() {
+    for (text, error) in [
+        ("etcd_addr = [':7070']", "another setting uses this port"),
+        ("etcd_addr = [':1', 'a=:1']", "another setting uses this port"),
+        ("etcd_addr = [':1', ':2']", "already has an address"),
+        ("etcd_addr = ['a_log=:1']", "lowercase letters and digits"),
+        ("etcd_addr = ['log=:1']", "reserved"),
+        ("advertise_etcd_addr = ['db1:1']", "has no etcd_addr"),
+        ("etcd_addr = [':1']\nadvertise_etcd_addr = ['http://db1:1']", "expected host:port"),
+    ] {
+        assert!(message(file(text).unwrap().check(MACHINE)).contains(error), "{text}");
+    }
+}
+
+#[test]
 fn a_ticket_is_below_the_file_and_flags() {
     let ticket =
         r#"{"name":"db1.example","peer_port":7000,"hail":["0x2=db2.example:7000"],"first_admin":null}"#;

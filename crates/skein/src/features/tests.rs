@@ -18,7 +18,12 @@ static ROUTES: LazyLock<Routes> = LazyLock::new(|| {
     let options = CellOptions { disk_reserve_bytes: 0, log_segment_bytes: 8 << 20, ..options };
     runtime.block_on(async {
         let cell = Cell::open(options).await.unwrap();
-        let settings = FeatureSettings { credentials: dir.path().to_owned(), backups: None, worker_bytes: 0 };
+        let settings = FeatureSettings {
+            credentials: dir.path().to_owned(),
+            backups: None,
+            worker_bytes: 0,
+            etcd: Vec::new(),
+        };
         let routes = install(&cell, settings).routes;
         cell.shutdown(Duration::from_secs(60)).await;
         Routes::with(routes)

@@ -29,6 +29,7 @@ const FLOORS: &[(&str, &[&str])] = &[
     ),
     ("core/cell", &["rules", "peer", "tasks", "cell"]),
     ("features/apps", &["rules", "workers", "runtime", "machine", "api"]),
+    ("features/etcd", &["rules", "runtime", "api", "fuzzing"]),
     ("features/geo", &["rules", "runtime", "api"]),
     ("features/values", &["handle", "large", "indexes", "api"]),
     ("interfaces/server", &["http", "connection", "state", "handlers", "dispatch", "server"]),

@@ -13,6 +13,7 @@
 //! * [`geo`]: several cells that replicate tables to each other.
 //! * [`apps`]: the whole cell with an app, whose calls and events are checked.
 //! * [`data`]: the whole cell with indexes and large values.
+//! * [`etcd`]: the whole cell with the etcd API.
 //! * [`rollbacks`]: the whole cell with restored snapshots, long outages and forced recoveries.
 //! * [`plan`]: the plan of a run, generated from its seed: the number of peers, cohorts and
 //!   clients, and the faults.
@@ -32,6 +33,7 @@ pub mod console;
 pub mod data;
 pub mod derived;
 mod drives;
+pub mod etcd;
 pub mod finale;
 pub mod geo;
 pub mod machine;

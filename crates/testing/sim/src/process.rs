@@ -3,7 +3,7 @@
 
 use super::trace::Trace;
 use super::world::{Failure, Outcome};
-use super::{Plan, apps, cohorts, data, geo, rollbacks, whole};
+use super::{Plan, apps, cohorts, data, etcd, geo, rollbacks, whole};
 use crate::say;
 use serde::{Deserialize, Serialize};
 use skein_model::planted::{self, Bug};
@@ -39,6 +39,8 @@ pub enum What {
     Apps,
     /// The whole cell with indexes and large values.
     Data,
+    /// The whole cell with the etcd API.
+    Etcd,
     /// The whole cell with restored snapshots, long outages and forced recoveries.
     Rollbacks,
 }
@@ -55,6 +57,7 @@ impl What {
             What::Procedures => "procedures",
             What::Apps => "apps",
             What::Data => "data",
+            What::Etcd => "etcd",
             What::Rollbacks => "rollbacks",
         }
     }
@@ -66,6 +69,7 @@ impl What {
             What::Groups | What::Loss | What::Drills | What::Procedures => geo::brief(self, seed),
             What::Apps => apps::plan(seed).brief(),
             What::Data => data::plan(seed).brief(),
+            What::Etcd => etcd::plan(seed).brief(),
             What::Rollbacks => rollbacks::plan(seed).brief(),
         }
     }
@@ -172,6 +176,7 @@ fn here(what: What, seed: u64, print: Print, moved: Arc<AtomicU64>) -> Report {
         What::Groups | What::Loss | What::Drills | What::Procedures => geo::simulate(what, seed, trace),
         What::Apps => apps::simulate(seed, trace),
         What::Data => data::simulate(seed, trace),
+        What::Etcd => etcd::simulate(seed, trace),
         What::Rollbacks => whole::simulate(rollbacks::plan(seed), trace),
     };
     let (outcome, why) = match result {

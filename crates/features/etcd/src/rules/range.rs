@@ -1,0 +1,172 @@
+//! Key ranges, conditions, and the filtering, sorting and limiting of a range's result.
+
+use super::budget::ResponseBudget;
+use super::error::Result;
+use super::messages::{
+    Compare, KeyValue, RangeRequest, compare_result, compare_target, sort_order, sort_target,
+};
+use bytes::Bytes;
+use std::cmp::Ordering;
+
+/// The keys that a request selects, in etcd's notation.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Keys<'a> {
+    pub(crate) key: &'a [u8],
+    /// Exclusive. Empty for a single key, and one zero byte for no upper bound.
+    pub(crate) end: &'a [u8],
+}
+
+impl<'a> Keys<'a> {
+    pub(crate) fn new(key: &'a [u8], end: &'a [u8]) -> Keys<'a> {
+        Keys { key, end }
+    }
+
+    pub(crate) fn is_single(self) -> bool {
+        self.end.is_empty()
+    }
+
+    pub(crate) fn is_unbounded(self) -> bool {
+        self.end == [0]
+    }
+
+    pub(crate) fn is_empty(self) -> bool {
+        !self.contains(self.key)
+    }
+
+    pub(crate) fn contains(self, key: &[u8]) -> bool {
+        match self.end {
+            [] => self.key == key,
+            [0] => self.key <= key,
+            end => self.key <= key && key < end,
+        }
+    }
+}
+
+/// The smallest key that is greater than `key`.
+pub(crate) fn successor(key: &[u8]) -> Vec<u8> {
+    [key, &[0]].concat()
+}
+
+impl Compare {
+    /// Whether the condition holds for a key. A missing key has no value, and zero in other fields.
+    pub(crate) fn holds(&self, kv: Option<&KeyValue>) -> bool {
+        let missing = KeyValue::default();
+        let found = kv.unwrap_or(&missing);
+        let order = match self.target {
+            compare_target::VALUE if kv.is_none() => return false,
+            compare_target::VALUE => found.value.cmp(&self.value),
+            compare_target::VERSION => found.version.cmp(&self.version),
+            compare_target::CREATE => found.create_revision.cmp(&self.create_revision),
+            compare_target::MOD => found.mod_revision.cmp(&self.mod_revision),
+            compare_target::LEASE => found.lease.cmp(&self.lease),
+            // etcd also accepts unknown targets and operators.
+            _ => Ordering::Equal,
+        };
+        match self.result {
+            compare_result::EQUAL => order.is_eq(),
+            compare_result::NOT_EQUAL => order.is_ne(),
+            compare_result::GREATER => order.is_gt(),
+            compare_result::LESS => order.is_lt(),
+            _ => true,
+        }
+    }
+}
+
+/// Top-k selection over a range's keys, which arrive in ascending order.
+pub(crate) struct Selection<'a> {
+    request: &'a RangeRequest,
+    budget: &'a mut ResponseBudget,
+    kvs: Vec<KeyValue>,
+    limit: usize,
+    has_more: bool,
+}
+
+impl<'a> Selection<'a> {
+    pub(crate) fn new(request: &'a RangeRequest, budget: &'a mut ResponseBudget) -> Selection<'a> {
+        let limit = usize::try_from(request.limit).ok().filter(|it| *it != 0).unwrap_or(usize::MAX);
+        Selection { request, budget, kvs: Vec::new(), limit, has_more: false }
+    }
+
+    /// How many of the range's first keys determine the result.
+    pub(crate) fn keys_needed(&self) -> usize {
+        let it = self.request;
+        let filters =
+            [it.min_mod_revision, it.max_mod_revision, it.min_create_revision, it.max_create_revision];
+        // Without an explicit order, etcd sorts only the first keys, whatever the target.
+        let needs_only_first = it.sort_order == sort_order::NONE
+            || (it.sort_order, it.sort_target) == (sort_order::ASCEND, sort_target::KEY);
+        if needs_only_first && filters == [0; 4] { self.limit.saturating_add(1) } else { usize::MAX }
+    }
+
+    pub(crate) fn add(&mut self, mut kv: KeyValue) -> Result<()> {
+        let it = self.request;
+        let is_within = |revision, min, max| min <= revision && (max == 0 || revision <= max);
+        if !is_within(kv.mod_revision, it.min_mod_revision, it.max_mod_revision)
+            || !is_within(kv.create_revision, it.min_create_revision, it.max_create_revision)
+        {
+            return Ok(());
+        }
+        if it.keys_only && it.sort_target != sort_target::VALUE {
+            kv.value = Bytes::new();
+        }
+        self.budget.add(kv.size())?;
+        self.kvs.push(kv);
+        if self.limit < self.kvs.len() / 2 {
+            self.sort_and_truncate();
+        }
+        Ok(())
+    }
+
+    /// Returns the selected keys, and whether the limit has excluded any.
+    pub(crate) fn finish(mut self) -> (Vec<KeyValue>, bool) {
+        self.sort_and_truncate();
+        if self.request.keys_only {
+            self.kvs.iter_mut().for_each(|kv| kv.value = Bytes::new());
+        }
+        (self.kvs, self.has_more)
+    }
+
+    fn sort_and_truncate(&mut self) {
+        let RangeRequest { sort_order, sort_target, .. } = *self.request;
+        self.kvs.sort_by(|a, b| {
+            let order = match sort_target {
+                sort_target::VERSION => a.version.cmp(&b.version),
+                sort_target::CREATE => a.create_revision.cmp(&b.create_revision),
+                sort_target::MOD => a.mod_revision.cmp(&b.mod_revision),
+                sort_target::VALUE => a.value.cmp(&b.value),
+                _ => a.key.cmp(&b.key),
+            };
+            match sort_order {
+                sort_order::NONE | sort_order::ASCEND => order,
+                sort_order::DESCEND => order.reverse(),
+                _ => Ordering::Equal,
+            }
+        });
+        for dropped in self.kvs.drain(self.limit.min(self.kvs.len())..) {
+            self.budget.remove(dropped.size());
+            self.has_more = true;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_sorted_range_needs_memory_only_for_its_limit() {
+        let value = Bytes::from(vec![0; 1 << 20]);
+        let select = |limit| {
+            let (sort_order, sort_target) = (sort_order::DESCEND, sort_target::VERSION);
+            let request = RangeRequest { limit, sort_order, sort_target, ..RangeRequest::default() };
+            let mut budget = ResponseBudget::default();
+            let mut selection = Selection::new(&request, &mut budget);
+            for version in (0..100).map(|it| it * 37 % 100) {
+                selection.add(KeyValue { version, value: value.clone(), ..KeyValue::default() })?;
+            }
+            Result::Ok(selection.finish().0.iter().map(|kv| kv.version).collect::<Vec<_>>())
+        };
+        assert_eq!(select(3), Ok(vec![99, 98, 97]));
+        assert!(select(0).unwrap_err().message.contains("16 MiB"));
+    }
+}

@@ -1,0 +1,144 @@
+//! A peer's change feed for a space: announces new revisions, and caches the latest commits.
+//!
+//! The feed runs only while the peer has watch streams. It is an optimisation: a stream reads from
+//! the log whatever the cache lacks.
+
+use super::store::Store;
+use crate::rules::draft::Commit;
+use crate::rules::error::{Error, Result};
+use crate::rules::range::successor;
+use crate::rules::rows::{Head, decode};
+use futures_util::FutureExt as _;
+use skein_cell::{WatchEvent, WatchRequest, step_deadline};
+use skein_model::locked;
+use std::collections::VecDeque;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, timeout};
+
+/// The size of the cache. The latest commit is cached only if it fits.
+const CACHE_BYTES: usize = 8 << 20;
+/// The delay before a retry, and between reads of the head on the leader.
+const PAUSE: Duration = Duration::from_millis(200);
+/// Without news from the leader for this long, the peer assumes that there is none.
+const LEADER_TIMEOUT: Duration = Duration::from_secs(3);
+
+#[derive(Default)]
+pub(super) struct Feed {
+    revision: watch::Sender<i64>,
+    /// `None` while the feed is not running.
+    state: Mutex<Option<State>>,
+}
+
+struct State {
+    /// Consecutive commits.
+    cache: VecDeque<Arc<Commit>>,
+    cache_bytes: usize,
+    heard_from_leader: Instant,
+}
+
+impl Feed {
+    /// Subscribes to the latest known revision, and starts the feed if necessary.
+    pub(super) fn subscribe(self: &Arc<Self>, store: &Arc<Store>) -> watch::Receiver<i64> {
+        let mut state = locked(&self.state);
+        if state.is_none() {
+            *state =
+                Some(State { cache: VecDeque::new(), cache_bytes: 0, heard_from_leader: Instant::now() });
+            tokio::spawn(self.clone().run(store.clone()).boxed());
+        }
+        self.revision.subscribe()
+    }
+
+    pub(super) fn is_active(&self) -> bool {
+        self.revision.receiver_count() != 0
+    }
+
+    pub(super) fn has_leader(&self) -> bool {
+        locked(&self.state).as_ref().is_none_or(|it| it.heard_from_leader.elapsed() < LEADER_TIMEOUT)
+    }
+
+    /// Announces a committed head, optionally with the commit that wrote it.
+    pub(super) fn publish(&self, head: Head, commit: Option<Commit>) {
+        if let Some(state) = &mut *locked(&self.state) {
+            state.heard_from_leader = Instant::now();
+            commit.into_iter().for_each(|commit| state.add(commit));
+        }
+        self.revision.send_if_modified(|known| {
+            let is_new = *known < head.revision;
+            *known = head.revision.max(*known);
+            is_new
+        });
+    }
+
+    /// Up to `count` cached commits, starting with the one that contains the revision `from`.
+    pub(super) fn cached(&self, from: i64, count: usize) -> Option<Vec<Arc<Commit>>> {
+        let state = locked(&self.state);
+        let cache = &state.as_ref()?.cache;
+        let at = cache.partition_point(|commit| commit.last < from);
+        (cache.get(at)?.first <= from).then(|| cache.range(at..).take(count).cloned().collect())
+    }
+
+    async fn run(self: Arc<Self>, store: Arc<Store>) {
+        while locked(&self.state).take_if(|_| !self.is_active()).is_none() {
+            tokio::select! {
+                biased;
+                () = store.cell.stopped() => return,
+                result = self.follow(&store) => if let Err(error) = result {
+                    tracing::debug!(%error, "cannot follow the log of an etcd space; retrying");
+                },
+            }
+            sleep(PAUSE).await;
+        }
+    }
+
+    /// Announces the current head, and then each later one for as long as another peer is the
+    /// leader. On the leader, the writer announces its commits directly.
+    async fn follow(&self, store: &Store) -> Result<()> {
+        let Store { cell, layout, .. } = store;
+        let read = store.head().await?.ok_or(Error::NO_LEADER)?;
+        let mut head = read.head;
+        self.publish(head, None);
+        if cell.leads(layout.hash()) {
+            return Ok(());
+        }
+        let (key, since) = (layout.head_row(), Some(read.time));
+        let end = Some(successor(&key).into());
+        let request = WatchRequest { table: layout.log, since, key, end, slice: store.slice() };
+        let mut heads = cell.watch(request, step_deadline()).await?;
+        while self.is_active() && !cell.leads(layout.hash()) {
+            let event = timeout(LEADER_TIMEOUT / 2, heads.next(256, usize::MAX)).await;
+            let WatchEvent::Rows(versions) = event.map_err(|_| Error::NO_LEADER)?? else {
+                self.publish(head, None);
+                continue;
+            };
+            for version in versions {
+                let Some(value) = &version.value else { continue };
+                if std::mem::replace(&mut head, decode(value)?).revision != head.revision {
+                    let (row, time) = (layout.log_row(head.revision), version.time);
+                    let record = cell.read_boxed(layout.log, row, Some(time), step_deadline()).await?.value;
+                    self.publish(
+                        head,
+                        record.as_ref().map(decode).transpose()?.map(|it| Commit::new(time, it)),
+                    );
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+impl State {
+    fn add(&mut self, commit: Commit) {
+        match self.cache.back() {
+            Some(last) if commit.last <= last.last => return,
+            Some(last) if last.last + 1 == commit.first => {}
+            _ => (self.cache, self.cache_bytes) = Default::default(),
+        }
+        self.cache_bytes += commit.bytes;
+        self.cache.push_back(Arc::new(commit));
+        while let Some(oldest) = self.cache.pop_front_if(|_| CACHE_BYTES < self.cache_bytes) {
+            self.cache_bytes -= oldest.bytes;
+        }
+    }
+}

@@ -1,0 +1,323 @@
+//! Reads of a space's rows, and snapshots of its keys.
+
+use crate::rules::budget::ReadBudget;
+use crate::rules::draft::{Commit, LazyVersion, Overlay, Version};
+use crate::rules::error::{Error, Result, code};
+use crate::rules::messages::KeyValue;
+use crate::rules::range::Keys;
+use crate::rules::rows::{self, Head, KeyRecord, Layout, decode};
+use bytes::Bytes;
+use futures_util::future::{BoxFuture, try_join_all};
+use skein_cell::{Cell, RequestError, Scan, ScanRequest, ScanRow, step_deadline};
+use skein_model::{KeyRange, RowOp, Slice, TableId, TxClock, Value, WriteOp, locked};
+use std::collections::VecDeque;
+use std::ops::Bound;
+use std::sync::{Arc, Mutex};
+
+const CHUNK_ROWS: usize = 1000;
+const CHUNK_BYTES: usize = 256 << 10;
+/// The number of values that are read concurrently.
+const READS_AT_ONCE: usize = 16;
+/// The number of paginated lists whose remaining counts are cached.
+const COUNTS_MAX: usize = 64;
+
+/// A revision, and the start and end of a range.
+pub(super) type CountKey = (i64, Vec<u8>, Vec<u8>);
+
+/// The rows of a space.
+pub(super) struct Store {
+    pub(super) cell: Cell,
+    pub(super) layout: Layout,
+    counts: Mutex<VecDeque<(CountKey, u64)>>,
+    /// No log row precedes this key. Scans start here to skip the tombstones.
+    log_start: Mutex<Bytes>,
+}
+
+/// The result of a linearizable read of the head.
+pub(super) struct HeadRead {
+    pub(super) head: Head,
+    pub(super) version: TxClock,
+    /// A timestamp at which the keys are at the head's revision.
+    pub(super) time: TxClock,
+}
+
+type RowVisitor<'a> = &'a mut (dyn FnMut(&ScanRow, &Value) -> Result<bool> + Send);
+
+impl Store {
+    pub(super) fn new(cell: Cell, layout: Layout) -> Store {
+        Store { cell, layout, counts: Mutex::default(), log_start: Mutex::new(rows::log_rows(0).start) }
+    }
+
+    pub(super) fn slice(&self) -> Slice {
+        Slice::around(self.layout.hash())
+    }
+
+    /// Returns `None` if the space has never had a writer.
+    pub(super) async fn head(&self) -> Result<Option<HeadRead>> {
+        let read =
+            self.cell.read_boxed(self.layout.log, self.layout.head_row(), None, step_deadline()).await?;
+        let Some(value) = &read.value else { return Ok(None) };
+        Ok(Some(HeadRead { head: decode(value)?, version: read.time, time: read.read_time }))
+    }
+
+    /// Whether both tables are empty, including rows that were placed for another table ID.
+    pub(super) async fn is_empty(&self) -> Result<bool> {
+        for table in [self.layout.keys, self.layout.log] {
+            let mut scan =
+                self.cell.scan(ScanRequest::keys(table, Bytes::new(), None), step_deadline()).await?;
+            if !scan.next(1, 1).await?.is_empty() {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
+    async fn get(&self, key: &[u8], time: Option<TxClock>) -> Result<Version> {
+        let read =
+            self.cell.read_boxed(self.layout.keys, self.layout.key_row(key), time, step_deadline()).await?;
+        let Some(value) = &read.value else { return Ok(None) };
+        Ok(Some(Arc::new(decode::<KeyRecord>(value)?.with_key(Bytes::copy_from_slice(key)))))
+    }
+
+    async fn scan(
+        &self,
+        table: TableId,
+        rows: KeyRange,
+        time: Option<TxClock>,
+        keys_only: bool,
+    ) -> Result<Scan> {
+        let mut request = ScanRequest::keys(table, rows.start, rows.end);
+        (request.slice, request.window.until, request.keys_only) = (self.slice(), time, keys_only);
+        Ok(self.cell.scan(request, step_deadline()).await?)
+    }
+
+    /// Passes rows to `visit` until it returns `false`. `expected` is a hint for the chunk size.
+    pub(super) fn visit<'a>(
+        &'a self,
+        (table, rows): (TableId, KeyRange),
+        time: Option<TxClock>,
+        expected: usize,
+        visit: RowVisitor<'a>,
+    ) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            let mut scan = self.scan(table, rows, time, false).await?;
+            while let chunk @ [_, ..] = &scan.next(expected.min(CHUNK_ROWS), CHUNK_BYTES).await?[..] {
+                for row in chunk {
+                    if let Some(value) = &row.value
+                        && !visit(row, value)?
+                    {
+                        return Ok(());
+                    }
+                }
+            }
+            Ok(())
+        })
+    }
+
+    /// Up to `count` consecutive commits. The first one contains the revision `from`, unless that
+    /// revision has expired.
+    pub(super) async fn commits(&self, from: i64, count: usize) -> Result<Vec<Arc<Commit>>> {
+        let (mut commits, mut bytes) = (Vec::<Arc<Commit>>::new(), 0);
+        let mut add = |row: &ScanRow, value: &Value| {
+            let commit = Commit::new(row.time, decode(value)?);
+            if commits.last().is_some_and(|last| last.last + 1 != commit.first) {
+                return Ok(false);
+            }
+            bytes += commit.bytes;
+            commits.push(Arc::new(commit));
+            Ok(commits.len() < count && bytes < 16 * CHUNK_BYTES)
+        };
+        self.visit((self.layout.log, rows::log_rows(from)), None, count, &mut add).await?;
+        Ok(commits)
+    }
+
+    /// Reads those of the versions that are not in memory yet. As in etcd after a compaction, a
+    /// previous version is omitted if it is no longer retained.
+    pub(super) async fn load(&self, mut versions: Vec<(&Bytes, &LazyVersion)>) -> Result<()> {
+        versions.retain(|(_, version)| version.kv.get().is_none());
+        for chunk in versions.chunks(READS_AT_ONCE) {
+            let reads: Vec<_> = chunk.iter().map(|(key, version)| self.load_one(key, version)).collect();
+            try_join_all(reads).await?;
+        }
+        Ok(())
+    }
+
+    async fn load_one(&self, key: &[u8], version: &LazyVersion) -> Result<()> {
+        let kv = match self.get(key, Some(version.time)).await {
+            Err(error) if error == Error::GONE => {
+                let Some(revision) = version.revision else { return Ok(()) };
+                // The version itself is retained for as long as it is not superseded.
+                let oldest = self.get(key, Some(self.horizon().await?)).await?;
+                oldest.filter(|kv| kv.mod_revision == revision).ok_or(Error::COMPACTED)?
+            }
+            found => {
+                found?.ok_or_else(|| Error::new(code::DATA_LOSS, "the log refers to a missing value"))?
+            }
+        };
+        version.kv.get_or_init(|| kv);
+        Ok(())
+    }
+
+    /// The oldest timestamp at which the keys can be read.
+    async fn horizon(&self) -> Result<TxClock> {
+        let (marker, first) = (self.layout.key_row(b""), TxClock(1));
+        match self.cell.read_boxed(self.layout.keys, marker, Some(first), step_deadline()).await {
+            Err(RequestError::Gone { oldest }) => Ok(oldest),
+            read => Ok(read.map(|_| first)?),
+        }
+    }
+
+    /// Deletes some log rows whose revisions were superseded before the horizon, and returns their
+    /// number. The latest row is never deleted, so a watch can always start at the current
+    /// revision.
+    pub(super) async fn trim_log(&self) -> Result<usize> {
+        const ROWS_MAX: usize = 256;
+        let (horizon, start) = (self.horizon().await?, locked(&self.log_start).clone());
+        let mut scan =
+            self.scan(self.layout.log, KeyRange { start, ..rows::log_rows(0) }, None, true).await?;
+        let mut old = Vec::new();
+        // Chunks start small, because there is usually nothing to delete.
+        while old.len() < ROWS_MAX
+            && let chunk @ [.., last] = &scan.next(old.len().max(2), usize::MAX).await?[..]
+        {
+            old.extend(chunk.iter().take_while(|row| row.time < horizon).map(|row| row.key.clone()));
+            if horizon <= last.time {
+                break;
+            }
+        }
+        let Some(kept) = old.pop() else { return Ok(0) };
+        let count = old.len();
+        if count != 0 {
+            let ops = old.into_iter().map(|key| RowOp::new(self.layout.log, key, WriteOp::Delete)).collect();
+            self.cell.write_ops(ops, step_deadline()).await?.committed().ok_or(Error::NO_LEADER)?;
+        }
+        *locked(&self.log_start) = kept;
+        Ok(count)
+    }
+
+    /// The state of some keys at a revision before the head's: a timestamp, and the later changes.
+    pub(super) async fn past(&self, keys: Keys<'_>, revision: i64) -> Result<(TxClock, Overlay)> {
+        // Start from the next revision, because the time at which a state ended determines how long
+        // it is retained.
+        let commit = self.commits(revision + 1, 1).await?.pop();
+        let commit = commit.filter(|it| it.first <= revision + 1).ok_or(Error::COMPACTED)?;
+        let events: Vec<_> =
+            commit.events.iter().filter(|it| it.revision <= revision && keys.contains(&it.key)).collect();
+        self.load(events.iter().filter_map(|it| Some((&it.key, it.new.as_ref()?))).collect()).await?;
+        let mut overlay = Overlay::new();
+        for event in events {
+            overlay.insert(event.key.clone(), event.new.as_ref().and_then(|it| it.kv.get().cloned()));
+        }
+        Ok((commit.time.prev(), overlay))
+    }
+
+    pub(super) fn cached_count(&self, key: &CountKey) -> Option<u64> {
+        locked(&self.counts).iter().find(|(cached, _)| cached == key).map(|(_, count)| *count)
+    }
+
+    pub(super) fn cache_count(&self, key: CountKey, count: u64) {
+        if key.2.len() <= rows::KEY_BYTES_MAX {
+            let mut counts = locked(&self.counts);
+            counts.truncate(COUNTS_MAX - 1);
+            counts.push_front((key, count));
+        }
+    }
+}
+
+/// The keys at one revision: stored rows, and the changes on top of them.
+#[derive(Clone, Copy)]
+pub(super) struct Snapshot<'a> {
+    pub(super) store: &'a Store,
+    /// `None` reads the current rows. Only the writer can do so, because its overlays cover every
+    /// concurrent change.
+    pub(super) time: Option<TxClock>,
+    /// Oldest first.
+    pub(super) overlays: &'a [&'a Overlay],
+    pub(super) reads: Option<&'a ReadBudget>,
+}
+
+type KeyVisitor<'a> = &'a mut (dyn FnMut(Arc<KeyValue>) -> Result<bool> + Send);
+
+impl<'a> Snapshot<'a> {
+    pub(super) fn charge(self, keys: usize) -> Result<()> {
+        self.reads.map_or(Ok(()), |reads| reads.charge(keys))
+    }
+
+    pub(super) async fn get(self, key: &[u8]) -> Result<Version> {
+        match self.overlays.iter().rev().find_map(|overlay| overlay.get(key)) {
+            Some(version) => Ok(version.clone()),
+            None => {
+                let version = self.store.get(key, self.time).await?;
+                self.charge(ReadBudget::of_value(version.as_ref().map_or(0, |kv| kv.value.len())))
+                    .map(|()| version)
+            }
+        }
+    }
+
+    fn changes(self, keys: Keys<'_>) -> Overlay {
+        let mut changes = Overlay::new();
+        for overlay in self.overlays {
+            let from = overlay.range::<[u8], _>((Bound::Included(keys.key), Bound::Unbounded));
+            changes.extend(from.take_while(|it| keys.contains(it.0)).map(|it| (it.0.clone(), it.1.clone())));
+        }
+        changes
+    }
+
+    /// Passes keys to `visit` in ascending order, until it returns `false`.
+    pub(super) fn visit(
+        self,
+        keys: Keys<'a>,
+        expected: usize,
+        visit: KeyVisitor<'a>,
+    ) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            if keys.is_empty() {
+                return Ok(());
+            } else if keys.is_single() {
+                return self.get(keys.key).await?.map_or(Ok(()), |kv| visit(kv).map(drop));
+            }
+            self.charge(ReadBudget::SCAN)?;
+            let (mut changes, mut wants_more) = (self.changes(keys).into_iter().peekable(), true);
+            let mut emit = |version: Version| {
+                if let Some(kv) = version.filter(|_| wants_more) {
+                    self.charge(ReadBudget::of_value(kv.value.len()))?;
+                    wants_more = visit(kv)?;
+                }
+                Ok(wants_more)
+            };
+            let mut merge = |row: &ScanRow, value: &Value| {
+                let key = rows::key_of_row(&row.key);
+                while let Some((_, version)) = changes.next_if(|(changed, _)| *changed < key) {
+                    emit(version)?;
+                }
+                match changes.next_if(|(changed, _)| *changed == key) {
+                    Some((_, version)) => emit(version),
+                    None => emit(Some(Arc::new(decode::<KeyRecord>(value)?.with_key(key)))),
+                }
+            };
+            let rows = (self.store.layout.keys, rows::key_rows(keys));
+            self.store.visit(rows, self.time, expected, &mut merge).await?;
+            changes.try_for_each(|(_, version)| emit(version).map(drop))
+        })
+    }
+
+    /// Counts keys. Unless the reads are limited, the leader counts them without transferring them.
+    pub(super) async fn count(self, keys: Keys<'_>) -> Result<u64> {
+        if keys.is_empty() || keys.is_single() || self.reads.is_some() {
+            let mut count = 0;
+            let mut add = |_| {
+                count += 1;
+                Ok(true)
+            };
+            self.visit(keys, usize::MAX, &mut add).await?;
+            return Ok(count);
+        }
+        let scan = self.store.scan(self.store.layout.keys, rows::key_rows(keys), self.time, true).await?;
+        let (time, mut count) = (scan.until(), scan.count().await?);
+        for (key, version) in self.changes(keys) {
+            count += u64::from(version.is_some());
+            count -= u64::from(self.store.get(&key, Some(time)).await?.is_some());
+        }
+        Ok(count)
+    }
+}

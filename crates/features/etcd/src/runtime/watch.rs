@@ -1,0 +1,334 @@
+//! Watch streams, as cursors into the log.
+//!
+//! A stream has no queue: it reads only when its client is ready, so a slow client falls behind and
+//! loses nothing. One task produces both events and progress, so progress cannot overtake events.
+
+use super::space::Space;
+use crate::rules::budget::ResponseBudget;
+use crate::rules::draft::{Commit, CommittedEvent, LazyVersion};
+use crate::rules::error::{Error, Result};
+use crate::rules::messages::{
+    Event, Header, KeyValue, WatchCreateRequest, WatchRequest, WatchResponse, event_kind, filter,
+};
+use crate::rules::range::Keys;
+use crate::rules::rows::KEY_BYTES_MAX;
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use skein_model::planted::{self, Bug};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use tokio::sync::watch;
+use tokio::time::Instant;
+
+/// A step sends no further revision once it has collected this many bytes.
+const STEP_BYTES: usize = 1 << 20;
+/// The maximum number of commits that one step examines.
+const STEP_COMMITS: usize = 1000;
+/// The watch ID of a response that concerns no watch, or all of them.
+const NO_ID: i64 = -1;
+
+/// The watches that share one stream.
+pub struct WatchStream {
+    space: Space,
+    announced: watch::Receiver<i64>,
+    /// The revision that the watches are being brought up to.
+    revision: i64,
+    watches: BTreeMap<i64, Watch>,
+    watch_bytes: usize,
+    next_id: i64,
+    /// Watches take turns in the order of their IDs, starting after this one.
+    last_served: i64,
+    progress_requests: usize,
+    responses: Vec<WatchResponse>,
+}
+
+struct Watch {
+    request: WatchCreateRequest,
+    /// The first revision that has not been delivered.
+    next: i64,
+    /// The compacted revision when the watch was created. Later compactions do not affect it.
+    compacted: i64,
+    /// Whether the watch started in the past, and has not reached the present yet.
+    is_catching_up: bool,
+    had_events: bool,
+}
+
+impl WatchCreateRequest {
+    pub(crate) fn keys(&self) -> Keys<'_> {
+        Keys::new(if self.key.is_empty() { &[0] } else { &self.key }, &self.range_end)
+    }
+
+    /// The memory that the watch uses, in bytes.
+    pub(crate) fn size(&self) -> usize {
+        2 * size_of::<Watch>() + self.key.len() + self.range_end.len()
+    }
+}
+
+impl Space {
+    /// Opens a stream without any watches.
+    pub fn watch(&self) -> WatchStream {
+        WatchStream {
+            space: self.clone(),
+            announced: self.feed.subscribe(&self.store),
+            revision: 0,
+            watches: BTreeMap::new(),
+            watch_bytes: 0,
+            next_id: 0,
+            last_served: 0,
+            progress_requests: 0,
+            responses: Vec::new(),
+        }
+    }
+}
+
+impl WatchStream {
+    /// Removes the responses that are ready to be sent.
+    pub fn take_responses(&mut self) -> Vec<WatchResponse> {
+        std::mem::take(&mut self.responses)
+    }
+
+    /// Creates or cancels a watch, or requests progress.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the current revision cannot be read before the deadline.
+    pub fn request(&mut self, request: WatchRequest, deadline: Instant) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move {
+            let head = self.space.current(deadline).await?.head;
+            self.revision = self.revision.max(head.revision);
+            if let Some(create) = request.create_request {
+                self.create(create, head.compacted);
+            } else if let Some(cancel) = request.cancel_request {
+                if let Some(watch) = self.watches.remove(&cancel.watch_id) {
+                    self.watch_bytes -= watch.request.size();
+                    self.respond(cancel.watch_id).canceled = true;
+                }
+            } else if request.progress_request.is_some() {
+                self.progress_requests = (self.progress_requests + 1).min(STEP_COMMITS);
+                self.report_progress();
+            }
+            Ok(())
+        })
+    }
+
+    /// Responds to a creation request without creating a watch.
+    pub(crate) fn reject(&mut self, reason: &str) {
+        let response = self.respond(NO_ID);
+        (response.created, response.canceled, response.cancel_reason) = (true, true, reason.to_owned());
+    }
+
+    pub(crate) fn watched(&self) -> impl Iterator<Item = Keys<'_>> {
+        self.watches.values().map(|watch| watch.request.keys())
+    }
+
+    /// The memory that the watches use, in bytes.
+    pub(crate) fn watch_bytes(&self) -> usize {
+        self.watch_bytes
+    }
+
+    pub(crate) fn has_leader(&self) -> bool {
+        self.space.feed.has_leader()
+    }
+
+    /// Reports progress to the watches that want it and have had no events since the last call.
+    pub fn notify_progress(&mut self) {
+        for (id, watch) in &mut self.watches {
+            let is_idle = !std::mem::take(&mut watch.had_events) && watch.next == self.revision + 1;
+            if is_idle && watch.request.progress_notify && watch.request.start_revision <= self.revision {
+                self.responses.push(response(*id, self.revision));
+            }
+        }
+    }
+
+    /// Waits until [`WatchStream::step`] may have something to do. Cancel safe.
+    pub async fn ready(&mut self) {
+        if self.next_behind().is_none() {
+            let known = self.revision;
+            // The space holds the sender, so waiting cannot fail.
+            let _ = self.announced.wait_for(|revision| known < *revision).await;
+        }
+    }
+
+    /// Collects about 1 MiB of events for the watches that are behind.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the log cannot be read, or if memory is short. Neither an error nor
+    /// cancellation loses events, so the step can be retried.
+    pub fn step<'a>(&'a mut self, budget: &'a mut ResponseBudget) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            self.revision = self.revision.max(*self.announced.borrow());
+            if let Some((id, from)) = self.next_behind() {
+                self.last_served = id;
+                let commits = match self.space.feed.cached(from, STEP_COMMITS) {
+                    Some(commits) => commits,
+                    None => self.space.store.commits(from, STEP_COMMITS).await?,
+                };
+                match commits.first().map_or(self.revision + 1, |commit| commit.first) {
+                    oldest if from < oldest => self.end_as_compacted(id, oldest),
+                    _ => self.deliver(id, &commits, budget).await?,
+                }
+            }
+            self.report_progress();
+            Ok(())
+        })
+    }
+
+    fn respond(&mut self, id: i64) -> &mut WatchResponse {
+        self.responses.push_mut(response(id, self.revision))
+    }
+
+    fn create(&mut self, mut request: WatchCreateRequest, compacted: i64) {
+        let (mut id, start) = (request.watch_id, request.start_revision);
+        if start < 0 {
+            return self.reject(&Error::COMPACTED.message);
+        } else if request.keys().is_empty() {
+            return self.reject("mvcc: watcher range is empty");
+        } else if id != 0 && self.watches.contains_key(&id) {
+            return self.reject("mvcc: duplicate watch ID provided on the WatchStream");
+        } else if id == 0 {
+            id = (self.next_id..).find(|id| !self.watches.contains_key(id)).unwrap_or(NO_ID);
+            self.next_id = id + 1;
+        }
+        // Keep only what `size` accounts for.
+        for bound in [&mut request.key, &mut request.range_end] {
+            *bound = Bytes::copy_from_slice(&bound[..bound.len().min(KEY_BYTES_MAX + 1)]);
+        }
+        request.filters =
+            (filter::NOPUT..=filter::NODELETE).filter(|it| request.filters.contains(it)).collect();
+        self.watch_bytes += request.size();
+        // Revision 1 is the empty space, which has no log row.
+        let next = if start == 0 { self.revision + 1 } else { start.max(2) };
+        let is_catching_up = next <= self.revision;
+        self.watches.insert(id, Watch { request, next, compacted, is_catching_up, had_events: false });
+        self.respond(id).created = true;
+        if (1..compacted).contains(&start) {
+            self.end_as_compacted(id, compacted);
+        }
+    }
+
+    /// Stops a watch. As in etcd, its ID remains in use until the client cancels it.
+    fn end_as_compacted(&mut self, id: i64, compact_revision: i64) {
+        self.watches.entry(id).and_modify(|watch| watch.next = i64::MAX);
+        self.responses.push(WatchResponse { canceled: true, compact_revision, ..response(id, 0) });
+    }
+
+    /// The ID and the cursor of the next watch that lacks revisions.
+    fn next_behind(&self) -> Option<(i64, i64)> {
+        let turn = self.last_served.wrapping_add(1);
+        let mut watches = self.watches.range(turn..).chain(self.watches.range(..turn));
+        watches.find(|(_, watch)| watch.next <= self.revision).map(|(id, watch)| (*id, watch.next))
+    }
+
+    /// Responds to progress requests once all watches are at the same revision. Clients resume
+    /// after that revision, so no watch may be behind or ahead of it.
+    fn report_progress(&mut self) {
+        if self.progress_requests == 0 || self.next_behind().is_some() && !planted::is(Bug::EarlyProgress) {
+            return;
+        }
+        let latest_start = self.watches.values().map(|watch| watch.request.start_revision).max();
+        for _ in 0..std::mem::take(&mut self.progress_requests) {
+            if latest_start.is_some_and(|start| start <= self.revision) {
+                self.respond(NO_ID);
+            }
+        }
+    }
+
+    /// Advances the watches whose cursors lie within these commits, starting with watch `first`.
+    async fn deliver(
+        &mut self,
+        first: i64,
+        commits: &[Arc<Commit>],
+        budget: &mut ResponseBudget,
+    ) -> Result<()> {
+        let revisions = commits[0].first..=commits[commits.len() - 1].last.min(self.revision);
+        let watches = self.watches.range(first..).chain(self.watches.range(..first));
+        let ids: Vec<i64> = watches.filter(|it| revisions.contains(&it.1.next)).map(|it| *it.0).collect();
+        for id in ids {
+            let Some(watch) = self.watches.get_mut(&id) else { continue };
+            if STEP_BYTES <= budget.bytes() {
+                break;
+            }
+            let (events, next) = match watch.select(commits, *revisions.end(), budget) {
+                // A revision is too large to send. Clients respond to a compaction by listing
+                // again.
+                Err(error) if error != Error::TOO_MANY_REQUESTS => {
+                    self.end_as_compacted(id, revisions.end() + 1);
+                    continue;
+                }
+                selected => selected?,
+            };
+            let mut versions = Vec::new();
+            for event in &events {
+                versions.extend(event.new.iter().chain(watch.previous(event)).map(|it| (&event.key, it)));
+            }
+            match self.space.store.load(versions).await {
+                Err(error) if error == Error::COMPACTED => {
+                    let lost =
+                        events.iter().rfind(|it| it.new.as_ref().is_some_and(|new| new.kv.get().is_none()));
+                    self.end_as_compacted(id, lost.map_or(next, |event| event.revision + 1));
+                    continue;
+                }
+                loaded => loaded?,
+            }
+            for group in events.chunk_by(|a, b| watch.is_catching_up || a.revision == b.revision) {
+                let revision = if watch.is_catching_up { next - 1 } else { group[0].revision };
+                let events = group.iter().map(|event| watch.message(event)).collect();
+                self.responses.push(WatchResponse { events, ..response(id, revision) });
+            }
+            watch.next = next;
+            watch.is_catching_up &= next <= self.revision;
+            watch.had_events |= !events.is_empty();
+            tokio::task::coop::consume_budget().await;
+        }
+        Ok(())
+    }
+}
+
+impl Watch {
+    /// The watch's next events up to revision `last`, and its cursor after them. Revisions are
+    /// never split, because clients resume after the revision of the last event.
+    fn select<'a>(
+        &self,
+        commits: &'a [Arc<Commit>],
+        last: i64,
+        budget: &mut ResponseBudget,
+    ) -> Result<(Vec<&'a CommittedEvent>, i64)> {
+        let (keys, mut selected) = (self.request.keys(), Vec::<&CommittedEvent>::new());
+        for event in commits.iter().skip_while(|it| it.last < self.next).flat_map(|it| &it.events) {
+            let filter = if event.new.is_some() { filter::NOPUT } else { filter::NODELETE };
+            let is_wanted = keys.contains(&event.key) && !self.request.filters.contains(&filter);
+            if !is_wanted || !(self.next..=last).contains(&event.revision) {
+                continue;
+            }
+            if STEP_BYTES <= budget.bytes() && selected.last().is_some_and(|it| it.revision != event.revision)
+            {
+                return Ok((selected, event.revision));
+            }
+            budget.add(event.size(self.request.prev_kv))?;
+            selected.push(event);
+        }
+        Ok((selected, last + 1))
+    }
+
+    fn previous<'a>(&self, event: &'a CommittedEvent) -> Option<&'a LazyVersion> {
+        event.previous.as_ref().filter(|_| self.request.prev_kv && self.compacted < event.revision)
+    }
+
+    /// Converts an event whose values have been loaded.
+    fn message(&self, event: &CommittedEvent) -> Event {
+        let loaded = |version: Option<&LazyVersion>| Some(KeyValue::clone(version?.kv.get()?));
+        let deletion =
+            || KeyValue { key: event.key.clone(), mod_revision: event.revision, ..KeyValue::default() };
+        let kv = loaded(event.new.as_ref()).unwrap_or_else(deletion);
+        Event {
+            kind: if event.new.is_some() { event_kind::PUT } else { event_kind::DELETE },
+            prev_kv: loaded(self.previous(event)).filter(|_| kv.create_revision != event.revision),
+            kv: Some(kv),
+        }
+    }
+}
+
+fn response(watch_id: i64, revision: i64) -> WatchResponse {
+    WatchResponse { header: Header::at(revision), watch_id, ..WatchResponse::default() }
+}

@@ -1,0 +1,353 @@
+//! Deterministic simulation of the etcd API on the whole cell, under the faults of the
+//! [nemesis](crate::nemesis).
+//!
+//! Clients record every response. At the end, a watch reads the complete log, and `checker`
+//! compares the responses with it. For every third seed, some clients use a second, competing
+//! writer.
+
+mod checker;
+
+use super::machine::Machine;
+use super::plan::{Fault, Plan};
+use super::rng::Rng;
+use super::shared::{Phase, Shared};
+use super::system::{NoStart, Place, System};
+use super::trace::Trace;
+use super::whole::{Whole, WholePeer};
+use super::world::{Failure, Outcome, run};
+use bytes::Bytes;
+use checker::{Call, History, Watched};
+use futures_util::FutureExt as _;
+use skein_cell::Cell;
+use skein_etcd::messages::{
+    Compare, DeleteRangeRequest, Empty, LeaseGrantRequest, LeaseId, PutRequest, RangeRequest, Request,
+    RequestOp, Response, TxnRequest, WatchCreateRequest, WatchRequest, compare_target,
+};
+use skein_etcd::{Error, Etcd, Requester, ResponseBudget, Space, SpaceName};
+use std::cell::RefCell;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::task::spawn_local;
+use tokio::time::{Instant, timeout};
+
+const SCHEMA: &str = "table etcd { id: 42; retain: forever; writes: server; };
+    table etcd_log { id: 43; retain: 5m; writes: server; };";
+/// The number of keys, apart from those with leases.
+const KEYS: u64 = 6;
+const LEASE_SECONDS: u64 = 2;
+
+/// The plan for a seed, starting with four cohorts.
+pub fn plan(seed: u64) -> Plan {
+    let (mut plan, mut rng) = (super::apps::short_plan(seed), Rng::new(seed).fork("etcd", 0));
+    plan.atlas = (0..4).map(|_| Plan::hosts(&mut rng, plan.peers)).collect();
+    plan.faults.extend([Fault::Torn, Fault::OlderCopy].get(seed as usize % 5));
+    Plan { chaos_millis: 24_000, pause_millis: 2 * plan.pause_millis, ..plan }
+}
+
+/// Runs a seed.
+pub fn simulate(seed: u64, trace: Trace) -> Result<Outcome, Box<Failure>> {
+    run(CellWithEtcd::default(), plan(seed), trace)
+}
+
+#[derive(Default)]
+struct Progress {
+    history: History,
+    has_schema: bool,
+    is_checked: bool,
+    waiting_for: String,
+}
+
+#[derive(Default)]
+struct CellWithEtcd(Rc<RefCell<Progress>>);
+
+impl System for CellWithEtcd {
+    type Peer = WholePeer;
+
+    const RENUMBERS: bool = true;
+    const REBUILDS: bool = true;
+    const ENOUGH: &[(&str, u64)] = &[("commits", 10), ("reads", 5), ("events watched", 10)];
+
+    async fn open(&self, place: Place) -> Result<Rc<WholePeer>, NoStart> {
+        Whole.open(place).await
+    }
+
+    fn crashed(&self, _: &Machine) {}
+
+    fn start_clients(&self, shared: &Rc<Shared>, peer: &Rc<WholePeer>, index: usize) {
+        let (cell, etcd) = (peer.cell.clone(), Etcd::start(&peer.cell, Vec::new()));
+        let site = Site { shared: shared.clone(), progress: self.0.clone(), cell, etcd };
+        let starts = shared.machines.borrow()[index].starts;
+        for role in 0..4 {
+            let rng = shared.rng.fork("client", starts << 16 | (index as u64) << 8 | role);
+            spawn_local(site.clone().be_client(role, rng).boxed_local());
+        }
+        spawn_local(async move {
+            if index == 0 {
+                site.operate().boxed_local().await;
+            }
+            // Like a server, keep the runtime alive.
+            std::future::pending::<()>().await;
+        });
+    }
+
+    fn unfinished(&self, phase: Phase) -> Option<String> {
+        let progress = self.0.borrow();
+        let is_done = if phase == Phase::Beginning { progress.has_schema } else { progress.is_checked };
+        (!is_done).then(|| progress.waiting_for.clone())
+    }
+}
+
+/// A running peer, as its clients see it.
+#[derive(Clone)]
+struct Site {
+    shared: Rc<Shared>,
+    progress: Rc<RefCell<Progress>>,
+    cell: Cell,
+    etcd: Arc<Etcd>,
+}
+
+impl Site {
+    fn space(&self) -> Option<Space> {
+        self.etcd.space(&SpaceName::new("").ok()?).ok()
+    }
+
+    fn is_running(&self) -> bool {
+        matches!(self.shared.phase.get(), Phase::Beginning | Phase::Chaos)
+    }
+
+    fn revision_seen(&self) -> i64 {
+        self.progress.borrow().history.revision_seen()
+    }
+
+    async fn be_client(self, role: u64, mut rng: Rng) {
+        while self.is_running() {
+            if let Some(mut space) = self.space() {
+                if self.shared.plan.seed.is_multiple_of(3) && rng.one_in(if role == 0 { 4 } else { 100 }) {
+                    space = space.with_rival_writer();
+                    self.shared.count("rival writers");
+                }
+                let _ = match role {
+                    0 => self.hold_lease(&space, &mut rng).await,
+                    1 => self.watch_for_a_while(&space, &mut rng).await,
+                    _ => self.send_requests(&space, &mut rng).await,
+                };
+            }
+            pause(rng.between(20, 600)).await;
+        }
+    }
+
+    async fn call(&self, space: &Space, request: Request) -> Result<Response, Error> {
+        let call = Call { request: request.clone(), floor: self.revision_seen(), result: None };
+        let number = self.progress.borrow().history.calls.len();
+        self.progress.borrow_mut().history.calls.push(call);
+        self.shared.trace.say(|| format!("call {number}: {request:?}"));
+        let mut result =
+            space.call(request.into(), Requester::default(), &mut ResponseBudget::default(), soon()).await;
+        self.shared.trace.say(|| format!("call {number} -> {result:?}"));
+        let history = &mut self.progress.borrow_mut().history;
+        if let Ok(response) = &mut result {
+            history.saw(response.header().revision, self.shared.millis());
+        }
+        self.shared.count(match &result {
+            Ok(Response::Range(_)) => "reads",
+            Ok(Response::Lease(_)) => "leases granted or renewed",
+            Ok(_) => "commits",
+            Err(_) => "failed calls",
+        });
+        history.calls[number].result = Some(result.clone());
+        result
+    }
+
+    /// Sends a few requests at once, so that they share drafts.
+    async fn send_requests(&self, space: &Space, rng: &mut Rng) -> Result<(), Error> {
+        let mut calls = Vec::new();
+        for _ in 0..rng.between(1, 5) {
+            let (key, range_end) = some_keys(rng);
+            let revision =
+                if rng.one_in(3) { (self.revision_seen() - rng.below(8) as i64).max(0) } else { 0 };
+            let range =
+                RangeRequest { key, range_end, revision, limit: rng.below(4) as i64, ..Default::default() };
+            let put = put(some_keys(rng).0, 0, rng);
+            calls.push(self.call(
+                space,
+                match rng.below(8) {
+                    0..3 => Request::Put(put),
+                    3 | 4 => Request::Range(range),
+                    5 => Request::DeleteRange(DeleteRangeRequest {
+                        key: range.key,
+                        range_end: range.range_end,
+                        prev_kv: true,
+                    }),
+                    _ => {
+                        let (key, target, version) =
+                            (some_keys(rng).0, compare_target::VERSION, rng.below(2) as i64);
+                        let read = RequestOp { request_range: Some(range), ..RequestOp::default() };
+                        Request::Txn(TxnRequest {
+                            compare: vec![Compare { key, target, version, ..Compare::default() }],
+                            success: vec![
+                                RequestOp { request_put: Some(put), ..RequestOp::default() },
+                                read.clone(),
+                            ],
+                            failure: vec![read],
+                        })
+                    }
+                },
+            ));
+        }
+        futures_util::future::join_all(calls).await.into_iter().try_for_each(|result| result.map(drop))
+    }
+
+    /// Attaches a key to a new lease, renews the lease a few times, and then lets it expire.
+    async fn hold_lease(&self, space: &Space, rng: &mut Rng) -> Result<(), Error> {
+        let id = (rng.draw() >> 1) as i64;
+        let mut request = Request::Grant(LeaseGrantRequest { id, ttl: LEASE_SECONDS as i64 });
+        for round in 0..rng.between(1, 10) {
+            let until = self.shared.millis() + 1000 * LEASE_SECONDS;
+            if !matches!(self.call(space, request).await?, Response::Lease(lease) if 0 < lease.ttl) {
+                break;
+            }
+            self.progress.borrow_mut().history.leases.insert(id, until);
+            if round == 0 {
+                self.call(space, Request::Put(put(format!("lease/{id}").into(), id, rng))).await?;
+            }
+            request = Request::KeepAlive(LeaseId { id });
+            pause(rng.between(300, 1500)).await;
+            if !self.is_running() {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    async fn watch_for_a_while(&self, space: &Space, rng: &mut Rng) -> Result<(), Error> {
+        let start = if rng.one_in(3) { 0 } else { (self.revision_seen() + 2 - rng.below(40) as i64).max(1) };
+        let (keys, end) = (some_keys(rng), self.shared.millis() + rng.between(500, 8000));
+        self.watch(space, keys, start, rng, &|_| end < self.shared.millis() || !self.is_running())
+            .await
+            .map(drop)
+    }
+
+    /// Records the responses of a watch until `is_over` accepts a revision that it has reached.
+    /// Returns the position of the record.
+    async fn watch(
+        &self,
+        space: &Space,
+        (key, range_end): (Bytes, Bytes),
+        start_revision: i64,
+        rng: &mut Rng,
+        is_over: &dyn Fn(i64) -> bool,
+    ) -> Result<usize, Error> {
+        let request = WatchCreateRequest {
+            key,
+            range_end,
+            start_revision,
+            prev_kv: true,
+            progress_notify: true,
+            ..Default::default()
+        };
+        let (number, floor) = (self.progress.borrow().history.watches.len(), self.revision_seen());
+        self.progress.borrow_mut().history.watches.push(Watched {
+            request: request.clone(),
+            floor,
+            responses: Vec::new(),
+        });
+        let (mut stream, mut reached) = (space.watch(), 0);
+        stream.request(WatchRequest { create_request: Some(request), ..Default::default() }, soon()).await?;
+        while !is_over(reached) {
+            match rng.below(12) {
+                0 => {
+                    stream
+                        .request(
+                            WatchRequest { progress_request: Some(Empty {}), ..Default::default() },
+                            soon(),
+                        )
+                        .await?
+                }
+                1 => stream.notify_progress(),
+                2 => pause(rng.below(500)).await,
+                _ if timeout(Duration::from_millis(300), stream.ready()).await.is_err() => {}
+                _ if stream.step(&mut ResponseBudget::default()).await.is_err() => pause(100).await,
+                _ => {}
+            }
+            for response in stream.take_responses() {
+                self.shared.trace.say(|| format!("watch {number}: {response:?}"));
+                self.shared.tally.borrow_mut().add("events watched", response.events.len() as u64);
+                let (history, revision) =
+                    (&mut self.progress.borrow_mut().history, checker::revision(&response.header));
+                history.saw(revision, self.shared.millis());
+                reached = if response.created { 0 } else { revision };
+                history.watches[number].responses.push(response);
+            }
+        }
+        Ok(number)
+    }
+
+    async fn wait_for(&self, what: String) {
+        self.progress.borrow_mut().waiting_for = what;
+        pause(200).await;
+    }
+
+    async fn operate(&self) {
+        while !self.progress.borrow().has_schema {
+            match self.cell.admin().put_schema(SCHEMA, None, soon()).await {
+                Ok(_) => self.progress.borrow_mut().has_schema = true,
+                Err(error) => self.wait_for(format!("the schema: {error}")).await,
+            }
+        }
+        while !self.progress.borrow().is_checked {
+            match self.space().filter(|_| !self.is_running()) {
+                Some(space) => match self.check(&space).await {
+                    Ok(is_checked) => self.progress.borrow_mut().is_checked = is_checked,
+                    Err(error) => self.wait_for(format!("the final requests: {error}")).await,
+                },
+                None => self.wait_for("the end of the faults".into()).await,
+            }
+        }
+    }
+
+    /// Checks the history once the space is quiet. Returns `false` if it is not yet.
+    async fn check(&self, space: &Space) -> Result<bool, Error> {
+        let mut rng = self.shared.rng.fork("check", self.shared.millis());
+        // Faults may have blocked most earlier requests, and the healed cell must accept these.
+        for _ in 0..20 {
+            self.send_requests(space, &mut rng).await?;
+        }
+        self.wait_for("all leases to expire".into()).await;
+        pause(6000).await;
+        let (key, range_end) = (Bytes::from("k"), Bytes::from("z"));
+        let all = RangeRequest { key: key.clone(), range_end: range_end.clone(), ..Default::default() };
+        let last = match self.call(space, Request::Range(all)).await? {
+            Response::Range(all) if all.kvs.iter().all(|kv| kv.lease == 0) => checker::revision(&all.header),
+            _ => return Ok(false),
+        };
+        self.wait_for("the complete log".into()).await;
+        let log = self.watch(space, (key, range_end), 1, &mut rng, &|reached| last <= reached).await?;
+        if last < self.revision_seen() {
+            return Ok(false);
+        }
+        if let Err(violation) = self.progress.borrow().history.check(log) {
+            self.shared.break_with(violation);
+        }
+        Ok(true)
+    }
+}
+
+/// A key, or a range that excludes the keys with leases.
+fn some_keys(rng: &mut Rng) -> (Bytes, Bytes) {
+    let (key, first) = (|number| Bytes::from(format!("k{number}")), rng.below(KEYS));
+    (key(first), if rng.one_in(3) { Bytes::new() } else { key(first + 1 + rng.below(KEYS - first)) })
+}
+
+/// A put of a value that no other request uses.
+fn put(key: Bytes, lease: i64, rng: &mut Rng) -> PutRequest {
+    PutRequest { key, lease, value: format!("{:x}", rng.draw()).into(), prev_kv: true, ..Default::default() }
+}
+
+fn soon() -> Instant {
+    Instant::now() + Duration::from_secs(5)
+}
+
+async fn pause(millis: u64) {
+    tokio::time::sleep(Duration::from_millis(millis)).await;
+}

@@ -184,7 +184,7 @@ macro_rules! pages {
     };
 }
 
-pages!(tutorial in "tutorials": tour first_row undo two_rows watch app notebook grow replace upgrade alerts regions);
+pages!(tutorial in "tutorials": tour first_row undo two_rows watch app notebook grow replace upgrade alerts regions kubernetes);
 pages!(recipe in "recipes": session_store lock rate_limiter job_queue change_feed file_store);
 pages!(runbook in "runbooks":
     practice_cell lost_disk lost_majority lost_cell lost_region damaged_backup stolen_host rotate_ca);

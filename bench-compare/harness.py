@@ -1,4 +1,4 @@
-"""Servers, load, resource usage and plots for the scripts curves, sustained and sharded."""
+"""Servers, load, resource usage and plots for the benchmark scripts."""
 
 import json
 import math
@@ -96,8 +96,9 @@ def latency(run):
 class Cell:
     """Skein servers for the duration of a `with` block. Each cohort has up to three replicas."""
 
-    def __init__(self, nodes=1, cohorts=1, flags=()):
+    def __init__(self, nodes=1, cohorts=1, flags=(), etcd=False):
         self.nodes, self.cohorts, self.flags, self.servers = nodes, cohorts, flags, []
+        self.etcd = etcd
 
     def __enter__(self):
         try:
@@ -118,6 +119,7 @@ class Cell:
                 role += ["--hail", f"0xA0=127.0.0.1:{PORT + 2}"] if node else []
             command = [SKEIN, "serve", "--init", "--host", hex(0xA0 + node), "--cell", "0xCE12", *role, *self.flags]
             command += ["--http-addr", f"127.0.0.1:{port}", "--admin-addr", f"127.0.0.1:{port + 1}", f"{self.dir}/{node}"]
+            command += ["--etcd-addr", f"127.0.0.1:{port + 3}"] if self.etcd else []
             log = open(f"{self.dir}/{node}.log", "w")
             self.servers.append(subprocess.Popen(command, stdout=log, stderr=log))
         self.pids = [server.pid for server in self.servers]

@@ -9,6 +9,7 @@
 mod etcd;
 mod fjall;
 mod garage;
+mod heartbeats;
 mod nats;
 mod postgres;
 mod summary;
@@ -34,6 +35,8 @@ enum Command {
     Ask(AskArgs),
     /// Benchmarks Skein over HTTP, as `skein-tools bench` does.
     Skein(BenchArgs),
+    /// Sends the heartbeats of a large Kubernetes cluster to an etcd address.
+    Heartbeats(heartbeats::HeartbeatArgs),
     /// Reads the results of all rounds and prints tables that compare the systems.
     Summary(SummaryArgs),
 }
@@ -96,6 +99,7 @@ fn main() -> ExitCode {
     let done = match Cli::parse().command {
         Command::Ask(args) => on_runtime(ask(args)),
         Command::Skein(args) => on_runtime(skein_bench::run(args)),
+        Command::Heartbeats(args) => on_runtime(heartbeats::run(args)),
         Command::Summary(args) => summarise(args),
     };
     match done {
@@ -112,9 +116,11 @@ fn main() -> ExitCode {
     }
 }
 
-fn on_runtime(work: impl Future<Output = Result<(), BenchError>>) -> Result<(), Box<dyn Error>> {
+fn on_runtime(
+    work: impl Future<Output = Result<(), impl Into<Box<dyn Error>>>>,
+) -> Result<(), Box<dyn Error>> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    Ok(runtime.block_on(work)?)
+    runtime.block_on(work).map_err(Into::into)
 }
 
 async fn ask(args: AskArgs) -> Result<(), BenchError> {

@@ -265,7 +265,7 @@ impl WatchStream {
             match self.space.store.load(versions).await {
                 Err(error) if error == Error::COMPACTED => {
                     let lost =
-                        events.iter().rfind(|it| it.new.as_ref().is_some_and(|new| new.kv.get().is_none()));
+                        events.iter().find(|it| it.new.as_ref().is_some_and(|new| new.kv.get().is_none()));
                     self.end_as_compacted(id, lost.map_or(next, |event| event.revision + 1));
                     continue;
                 }

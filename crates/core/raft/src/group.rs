@@ -175,12 +175,15 @@ impl<M: Machine> Group<M> {
             received: receiver,
             full: full.clone(),
             some: 1,
+            me: replica_id.0,
+            checkpoint_due: Arc::default(),
         };
         let keeper = crate::group::housekeeping::Housekeeper {
             engine: engine.clone(),
             machine: machine.clone(),
             outbound: outbound.clone(),
             log_bytes_max: options.checkpoint_log_bytes,
+            checkpoint_due: applier.checkpoint_due.clone(),
             heartbeats_from: options.heartbeats_from,
         };
         let sender = send_snapshots(wanted, engine.clone(), machine.clone(), outbound.clone());

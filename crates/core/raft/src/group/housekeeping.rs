@@ -6,6 +6,7 @@ use crate::shell::engine::Engine;
 use crate::shell::health::Failure;
 use crate::shell::outbound::Outbound;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -29,6 +30,8 @@ pub(crate) struct Housekeeper<M: Machine> {
     pub(crate) outbound: Outbound<M>,
     /// The size of the log, in bytes, at which a checkpoint is due.
     pub(crate) log_bytes_max: u64,
+    /// The position that the next checkpoint must reach, however short the log is.
+    pub(crate) checkpoint_due: Arc<AtomicU64>,
     /// See [`GroupOptions::heartbeats_from`](crate::group::GroupOptions::heartbeats_from).
     pub(crate) heartbeats_from: Instant,
 }
@@ -65,12 +68,13 @@ impl<M: Machine> Housekeeper<M> {
                 }
                 (log_end, idle_since) = (end, Instant::now());
             }
-            if log.bytes_live() < self.log_bytes_max {
-                continue;
-            }
+            let (durable, is_long) =
+                (self.machine.durable_position(), self.log_bytes_max <= log.bytes_live());
             // The state machine may checkpoint automatically when its buffers fill up. Force a
             // checkpoint only if much of the log was written after the last one.
-            if log.bytes_live() / 2 < log.bytes_since_position(self.machine.durable_position()) {
+            if is_long && log.bytes_live() / 2 < log.bytes_since_position(durable)
+                || durable < self.checkpoint_due.load(Ordering::Relaxed)
+            {
                 match self.machine.checkpoint().await {
                     Ok(()) => troubled = false,
                     Err(MachineError::Damaged(detail)) => self.engine.fail(Failure::Damaged(detail)),
@@ -81,7 +85,9 @@ impl<M: Machine> Housekeeper<M> {
                     }
                 }
             }
-            purge(&self.engine, &*self.machine, self.needed_after());
+            if is_long {
+                purge(&self.engine, &*self.machine, self.needed_after());
+            }
         }
     }
 

@@ -14,6 +14,7 @@ use crate::machine::{CommittedEntry, Machine, MachineError};
 use crate::membership::StoredMembership;
 use crate::types::{LogEntry, LogId, Payload};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::sync::{OwnedMutexGuard, mpsc, oneshot, watch};
 use tokio::time::Instant;
@@ -55,6 +56,10 @@ pub(crate) struct Applier<M: Machine> {
     pub(crate) full: Arc<watch::Sender<Option<String>>>,
     /// The follower's batch size in entries, estimated from the sizes of recently applied entries.
     pub(crate) some: u64,
+    /// This replica's ID.
+    pub(crate) me: u64,
+    /// The position that the next checkpoint must reach, however short the log is.
+    pub(crate) checkpoint_due: Arc<AtomicU64>,
 }
 
 impl<M: Machine> Applier<M> {
@@ -142,8 +147,7 @@ impl<M: Machine> Applier<M> {
     async fn apply(&mut self, entries: &[LogEntry]) -> Result<(), Failure> {
         let Some(LogEntry { id: LogId { leader, .. }, .. }) = entries.first() else { return Ok(()) };
         let mut first = self.place.last.is_none_or(|last| last.leader != *leader);
-        let entries: Vec<CommittedEntry> =
-            entries.iter().map(|entry| placed(&mut self.place, entry)).collect();
+        let entries: Vec<CommittedEntry> = entries.iter().map(|entry| self.advance(entry)).collect();
         let mut rest = &entries[..];
         let mut waits = 0u32;
         while !rest.is_empty() {
@@ -177,6 +181,18 @@ impl<M: Machine> Applier<M> {
             }
         }
         Ok(())
+    }
+
+    /// Advances to an entry, and requests a checkpoint if it ends this replica's time as the only
+    /// voter. If the log later lost that entry unnoticed, the replica would elect itself.
+    fn advance(&mut self, entry: &LogEntry) -> CommittedEntry {
+        if let Payload::Membership(next) = &entry.payload
+            && self.place.membership.membership.voters().eq([self.me])
+            && next.voters().ne([self.me])
+        {
+            self.checkpoint_due.store(entry.id.index + 1, Ordering::Relaxed);
+        }
+        placed(&mut self.place, entry)
     }
 
     fn set_full(&self, detail: Option<String>) {

@@ -143,7 +143,10 @@ pub(crate) fn joins(state: &mut CatalogState, host: HostId, store: StoreId) {
 pub(crate) fn replace_group(before: &CatalogState, group: RaftGroupId) -> Option<CatalogState> {
     let mut state = before.clone();
     let change = state.resharding.as_mut().filter(|change| change.phase == ReshardPhase::Issuing)?;
-    change.cohorts.iter_mut().find(|new| new.group == group)?.begin_anew(&mut state.next_group);
+    let new = change.cohorts.iter_mut().find(|new| new.group == group)?;
+    new.begin_anew(&mut state.next_group);
+    // A host may have rejoined with another directory.
+    new.founders.extend(new.hosts.iter().filter_map(|host| Some((*host, *before.members.get(host)?))));
     Some(state)
 }
 

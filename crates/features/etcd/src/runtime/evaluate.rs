@@ -3,7 +3,7 @@
 //! An evaluation only collects its changes, so it can fail or be cancelled at any point.
 
 use super::store::{Snapshot, Store};
-use crate::rules::budget::{ReadBudget, ResponseBudget};
+use crate::rules::budget::ResponseBudget;
 use crate::rules::draft::{Change, Overlay, Previous, Size, Version};
 use crate::rules::error::{Error, Result, code};
 use crate::rules::messages::{
@@ -214,8 +214,8 @@ impl<'a> Evaluation<'a> {
         if self.size.exceeds(Size::REQUEST_MAX) {
             let Size { rows, bytes } = Size::REQUEST_MAX;
             let text = format!(
-                "a request can change at most {rows} rows or {} MiB, where a key with a lease counts as two \
-                 rows; change fewer keys at a time",
+                "a request can change at most {rows} rows or {} MiB, counting keys and their leases; \
+                 change fewer keys at a time",
                 bytes >> 20
             );
             return Err(Error::new(code::INVALID_ARGUMENT, &text));
@@ -230,9 +230,11 @@ impl<'a> Evaluation<'a> {
             let revision = if request.revision <= 0 { self.head.revision } else { request.revision };
             self.check_revision(revision)?;
             let is_past = revision < self.head.revision;
-            before.charge(if is_past { ReadBudget::SCAN } else { 0 })?;
+
             let (time, overlay) = match request.revision {
-                _ if is_past => before.store.past(keys, revision).await.map(|it| (Some(it.0), it.1))?,
+                _ if is_past => {
+                    before.store.past(keys, revision, before.reads).await.map(|it| (Some(it.0), it.1))?
+                }
                 ..=0 => (before.time, self.own_overlay(keys)),
                 _ => (before.time, Overlay::new()),
             };

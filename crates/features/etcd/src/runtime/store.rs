@@ -7,7 +7,7 @@ use crate::rules::messages::KeyValue;
 use crate::rules::range::Keys;
 use crate::rules::rows::{self, Head, KeyRecord, Layout, decode};
 use bytes::Bytes;
-use futures_util::future::{BoxFuture, try_join_all};
+use futures_util::future::{BoxFuture, join_all};
 use skein_cell::{Cell, RequestError, Scan, ScanRequest, ScanRow, step_deadline};
 use skein_model::{KeyRange, RowOp, Slice, TableId, TxClock, Value, WriteOp, locked};
 use std::collections::VecDeque;
@@ -137,7 +137,8 @@ impl Store {
         versions.retain(|(_, version)| version.kv.get().is_none());
         for chunk in versions.chunks(READS_AT_ONCE) {
             let reads: Vec<_> = chunk.iter().map(|(key, version)| self.load_one(key, version)).collect();
-            try_join_all(reads).await?;
+            // Let all reads finish, so that the first version without a value is one that failed.
+            join_all(reads).await.into_iter().collect::<Result<()>>()?;
         }
         Ok(())
     }
@@ -196,11 +197,19 @@ impl Store {
     }
 
     /// The state of some keys at a revision before the head's: a timestamp, and the later changes.
-    pub(super) async fn past(&self, keys: Keys<'_>, revision: i64) -> Result<(TxClock, Overlay)> {
+    pub(super) async fn past(
+        &self,
+        keys: Keys<'_>,
+        revision: i64,
+        reads: Option<&ReadBudget>,
+    ) -> Result<(TxClock, Overlay)> {
         // Start from the next revision, because the time at which a state ended determines how long
         // it is retained.
         let commit = self.commits(revision + 1, 1).await?.pop();
         let commit = commit.filter(|it| it.first <= revision + 1).ok_or(Error::COMPACTED)?;
+        let bytes = commit.events.iter().map(|it| it.size(false)).sum();
+        let cost = ReadBudget::SCAN + commit.events.len() + ReadBudget::of_value(bytes);
+        reads.map_or(Ok(()), |reads| reads.charge(cost))?;
         let events: Vec<_> =
             commit.events.iter().filter(|it| it.revision <= revision && keys.contains(&it.key)).collect();
         self.load(events.iter().filter_map(|it| Some((&it.key, it.new.as_ref()?))).collect()).await?;
@@ -239,7 +248,7 @@ pub(super) struct Snapshot<'a> {
 type KeyVisitor<'a> = &'a mut (dyn FnMut(Arc<KeyValue>) -> Result<bool> + Send);
 
 impl<'a> Snapshot<'a> {
-    pub(super) fn charge(self, keys: usize) -> Result<()> {
+    fn charge(self, keys: usize) -> Result<()> {
         self.reads.map_or(Ok(()), |reads| reads.charge(keys))
     }
 

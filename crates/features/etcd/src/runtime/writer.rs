@@ -21,7 +21,7 @@ use crate::rules::requests::Requester;
 use crate::rules::rows::{self, Head, LogRecord};
 use futures_util::FutureExt as _;
 use futures_util::future::OptionFuture;
-use skein_cell::{ScanRow, step_deadline};
+use skein_cell::{RequestError, ScanRow, step_deadline};
 use skein_model::access::UserNumber;
 use skein_model::planted::{self, Bug};
 use skein_model::{RowOp, TxClock, Value, WriteOp};
@@ -37,8 +37,8 @@ use tokio::time::{Instant, MissedTickBehavior, interval, timeout_at};
 const BATCH_MAX: Size = Size { rows: 1000, bytes: 1 << 20 };
 /// A draft accepts no further request once its requests have taken this long to evaluate.
 const BATCH_TIME_MAX: Duration = Duration::from_millis(50);
-/// How long expiry pauses after a rejected commit.
-const EXPIRY_PAUSE: Duration = Duration::from_millis(500);
+/// How long expiry pauses after it was rejected, and writes after they met a full disk.
+const PAUSE: Duration = Duration::from_millis(200);
 /// The interval between checks for expired leases and for a new leader.
 const TICK: Duration = Duration::from_millis(100);
 
@@ -99,6 +99,14 @@ impl Batch {
     }
 }
 
+/// The outcome of a commit after which the writer can continue.
+enum Decision {
+    /// The head has this version.
+    Committed(TxClock),
+    /// Nothing was written.
+    Rejected(Error),
+}
+
 struct Writer {
     store: Arc<Store>,
     feed: Arc<Feed>,
@@ -106,8 +114,12 @@ struct Writer {
     waiting: VecDeque<Work>,
     draft: Draft,
     batch: Batch,
-    /// The draft that is being committed, and the task that returns the new version of the head.
-    in_flight: Option<(Arc<Draft>, JoinHandle<Result<TxClock>>)>,
+    /// The draft that is being committed, and the task that commits it.
+    in_flight: Option<(Arc<Draft>, JoinHandle<Result<Decision>>)>,
+    /// When a commit last met a full disk.
+    disk_full_at: Option<Instant>,
+    /// When a commit that ended leases was last rejected.
+    expiry_rejected_at: Option<Instant>,
     head_version: TxClock,
 }
 
@@ -119,7 +131,18 @@ pub(super) async fn run(
     is_wanted: &(dyn Fn() -> bool + Sync),
 ) -> Error {
     let (leases, waiting, draft, batch, in_flight, head_version) = Default::default();
-    let mut writer = Writer { store, feed, leases, waiting, draft, batch, in_flight, head_version };
+    let mut writer = Writer {
+        store,
+        feed,
+        leases,
+        waiting,
+        draft,
+        batch,
+        in_flight,
+        head_version,
+        disk_full_at: None,
+        expiry_rejected_at: None,
+    };
     let Err(error) = writer.serve(&mut calls, is_wanted).await;
     calls.close();
     writer.batch.reply(&Ok(false));
@@ -143,7 +166,7 @@ impl Writer {
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         // Leases that were due at this time expire once the calls that were queued by then have
         // been taken, so that no keepalive is overtaken.
-        let (mut expire_until, mut calls_ahead) = (Instant::now(), 0);
+        let (mut expire_until, mut calls_ahead) = (Instant::now(), calls.len());
         loop {
             let has_room = self.waiting.len() < BATCH_MAX.rows;
             // The waiting work does not fit the current draft, and need not be examined again.
@@ -151,14 +174,10 @@ impl Writer {
             let mut first = None;
             tokio::select! {
                 biased;
-                Some(version) = OptionFuture::from(self.in_flight.as_mut().map(|it| &mut it.1)) => {
-                    match version.map_err(|_| Error::STOPPED)? {
-                        Ok(version) => (self.in_flight, self.head_version) = (None, version),
-                        Err(error) if error.is_unavailable() => return Err(error),
-                        Err(_) => {
-                            self.roll_back();
-                            expire_until = Instant::now() + EXPIRY_PAUSE;
-                        }
+                Some(decision) = OptionFuture::from(self.in_flight.as_mut().map(|it| &mut it.1)) => {
+                    match decision.map_err(|_| Error::STOPPED)?? {
+                        Decision::Committed(version) => (self.in_flight, self.head_version) = (None, version),
+                        Decision::Rejected(error) => self.roll_back(&error),
                     }
                     deferred = 0;
                 }
@@ -176,11 +195,10 @@ impl Writer {
                 }
                 calls_ahead -= usize::from(calls_ahead != 0);
             }
-            let now = Instant::now();
-            if calls_ahead == 0 && expire_until <= now {
+            if calls_ahead == 0 && !is_recent(self.expiry_rejected_at) {
                 self.waiting
                     .extend((0..room).map_while(|_| self.leases.pop_due(expire_until).map(Work::Expire)));
-                (expire_until, calls_ahead) = (now, calls.len());
+                (expire_until, calls_ahead) = (Instant::now(), calls.len());
             }
             self.fill_draft(deferred).await?;
             if self.in_flight.is_none() && !(self.batch.replies.is_empty() && self.draft.is_empty()) {
@@ -192,8 +210,12 @@ impl Writer {
 
     /// Discards both drafts after a rejected commit, for example on a full disk. Unlike a restart,
     /// this needs no write, and keeps the deadlines of the leases.
-    fn roll_back(&mut self) {
+    fn roll_back(&mut self, error: &Error) {
         let Some((rejected, _)) = self.in_flight.take() else { return };
+        self.disk_full_at = (*error == Error::NO_SPACE).then(Instant::now);
+        if rejected.former_leases.iter().any(|(_, former)| former.is_some()) {
+            self.expiry_rejected_at = Some(Instant::now());
+        }
         let next = replace(&mut self.draft, Draft::after(rejected.base));
         for (id, former) in rejected.former_leases.iter().chain(&next.former_leases).rev() {
             self.leases.replace(*id, *former);
@@ -292,6 +314,11 @@ impl Writer {
         if call.reply.is_closed() && !matches!(*call.request, Request::KeepAlive(_)) {
             return;
         }
+        // Otherwise, a stream of failing writes would take every batch of keepalives with it.
+        if is_recent(self.disk_full_at) && call.request.writes() {
+            let _ = call.reply.send(Outcome::NotRun(Error::NO_SPACE));
+            return;
+        }
         let mut budget = ResponseBudget::default();
         let result = timeout_at(call.deadline, self.execute(&call, &mut budget)).await;
         self.batch.response_bytes += budget.bytes();
@@ -359,6 +386,10 @@ impl Writer {
     }
 }
 
+fn is_recent(time: Option<Instant>) -> bool {
+    time.is_some_and(|time| time.elapsed() < PAUSE)
+}
+
 /// Commits a draft, or only confirms the head if it is empty, and then replies to its requests.
 async fn commit(
     store: Arc<Store>,
@@ -366,18 +397,25 @@ async fn commit(
     draft: Arc<Draft>,
     batch: Batch,
     head_version: TxClock,
-) -> Result<TxClock> {
+) -> Result<Decision> {
+    use RequestError::{Full, Overloaded, TooLarge, Waited};
+    let mut is_unchanged = draft.is_empty();
     let version = if draft.is_empty() {
-        Ok(store.head().await.ok().flatten().map(|it| it.version).filter(|it| *it == head_version))
+        store.head().await.map(|read| read.map(|it| it.version).filter(|it| *it == head_version))
     } else {
         let ops = draft.ops(store.layout, head_version);
         let outcome = store.cell.write_ops_as(batch.author.flatten(), ops, step_deadline()).await;
+        is_unchanged =
+            matches!(outcome, Err(Full { .. } | Overloaded { .. } | TooLarge { .. } | Waited { .. }));
         outcome.map(|it| it.committed()).map_err(Error::from)
     };
     batch.reply(&version.clone().map(|it| it.is_some()));
-    let version = version?.ok_or(Error::NO_LEADER)?;
+    let version = match version {
+        Err(error) if is_unchanged => return Ok(Decision::Rejected(error)),
+        version => version?.ok_or(Error::NO_LEADER)?,
+    };
     if feed.is_active() {
         feed.publish(draft.head, draft.committed(version));
     }
-    Ok(version)
+    Ok(Decision::Committed(version))
 }

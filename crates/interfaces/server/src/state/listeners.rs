@@ -85,7 +85,9 @@ impl Client {
 
     fn screen<'a>(&self, headers: &'a HeaderMap) -> HttpResult<RequestHeaders<'a>> {
         let mut headers = RequestHeaders::pick(headers);
-        headers.host.take_if(|host| host.as_bytes().iter().all(|byte| *byte == MASKED_HOST));
+        headers
+            .host
+            .take_if(|host| !host.is_empty() && host.as_bytes().iter().all(|byte| *byte == MASKED_HOST));
         headers.check()?;
         origin::check(&headers, true, Port::Data, &self.state.config, || self.requires_users())
             .map(|()| headers)

@@ -68,6 +68,14 @@ impl History {
         let truth =
             Truth::replay(self.watches[log].responses.iter().flat_map(|it| it.events.clone()).collect())?;
         require(truth.states.len() as i64 == self.revision_seen() + 1, "the last revisions are missing")?;
+        for event in &truth.events {
+            if let Some((id, until)) =
+                event.prev_kv.as_ref().and_then(|it| self.leases.get_key_value(&it.lease))
+                && let Some((_, ended)) = self.seen.range(kv(event).mod_revision..).next()
+            {
+                require(until <= ended, &format!("lease {id} had ended at {ended} ms, before {until} ms"))?;
+            }
+        }
         let mut deletions = BTreeSet::new();
         for (number, call) in self.calls.iter().enumerate() {
             truth.check_call(call).map_err(|why| format!("call {number}: {why}"))?;
@@ -80,14 +88,6 @@ impl History {
         }
         for (number, watch) in self.watches.iter().enumerate() {
             truth.check_watch(watch).map_err(|why| format!("watch {number}: {why}"))?;
-        }
-        for event in &truth.events {
-            if let Some((id, until)) =
-                event.prev_kv.as_ref().and_then(|it| self.leases.get_key_value(&it.lease))
-                && let Some((_, ended)) = self.seen.range(kv(event).mod_revision..).next()
-            {
-                require(until <= ended, &format!("lease {id} had ended at {ended} ms, before {until} ms"))?;
-            }
         }
         Ok(())
     }

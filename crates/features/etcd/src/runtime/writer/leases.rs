@@ -1,7 +1,7 @@
 //! The writer's operations on leases.
 
 use super::{Call, Effect, Work, Writer};
-use crate::rules::budget::ResponseBudget;
+use crate::rules::budget::{ReadBudget, ResponseBudget};
 use crate::rules::draft::{Change, Previous, Size};
 use crate::rules::error::{Error, Result, code};
 use crate::rules::messages::{
@@ -132,12 +132,17 @@ impl Writer {
         self.visit_keys(lease.id, &mut add).await?;
         let snapshot = Snapshot { store: &self.store, time: None, overlays: &self.overlays(), reads: None };
         let mut changes = Vec::with_capacity(keys.len());
+        let (reads, mut has_more) = (ReadBudget::default(), size.exceeds(Size::REQUEST_MAX));
         for key in keys {
             let previous = Previous::of(snapshot.get(&key).await?);
+            if reads.charge(ReadBudget::of_value(previous.bytes.unwrap_or(0))).is_err() {
+                has_more = true;
+                break;
+            }
             changes.push(Change { revision, key, new: None, previous });
         }
         self.draft.add(changes);
-        let has_more = size.exceeds(Size::REQUEST_MAX);
+
         self.set_lease(lease.id, has_more.then_some(Lease { ttl: 0, ..lease }));
         Ok(!has_more)
     }

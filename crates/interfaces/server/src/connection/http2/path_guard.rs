@@ -89,6 +89,9 @@ impl PathGuard {
 
     /// Replaces every byte with `X`, whose Huffman code also has eight bits. Encoders use Huffman
     /// codes only if they are shorter, so the entry in the dynamic table does not grow.
+    ///
+    /// The first byte does not distinguish `#` from other long codes, so an IPv6 address may be
+    /// masked too. The check against DNS rebinding accepts any address anyway.
     fn mask(&mut self, byte: &mut u8) {
         let (first, mask) = if self.is_huffman { (0xFF, 0xFC) } else { (b'#', MASKED_HOST) };
         self.is_masked |= std::mem::take(&mut self.starts_authority) && *byte == first;

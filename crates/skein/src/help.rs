@@ -29,6 +29,7 @@ const FLAG_HEADINGS: &[(&str, &str, &str, &str)] = &[
         "",
         "peer-tls-ca peer-tls-cert peer-tls-key http-tls-cert http-tls-key http-tls-client-ca",
     ),
+    ("serve", "etcd API", "", "etcd-addr advertise-etcd-addr etcd-progress-interval etcd-max-txn-ops"),
     ("serve", "Backups", "", "backup-to backup-key-file restore-from"),
     ("serve", "Replication", "", "request-timeout confirm-reads lead-last copy-rate"),
     ("serve", "Memory and disk", "", "memory disk-reserve log-segment sparse-log checkpoint-every"),

@@ -128,10 +128,10 @@ pub struct Settings {
     #[arg(long, value_name = "[SPACE=]ADDR", env = "SKEIN_ADVERTISE_ETCD_ADDR", value_delimiter = ',')]
     pub advertise_etcd_addr: Vec<String>,
     /// Interval between progress notifications on idle etcd watches [default: 5s]
-    #[arg(long, value_name = "DURATION", env = "SKEIN_ETCD_PROGRESS_INTERVAL", hide_short_help = true)]
+    #[arg(long, value_name = "DURATION", env = "SKEIN_ETCD_PROGRESS_INTERVAL")]
     pub etcd_progress_interval: Option<Span>,
     /// Maximum number of operations in a branch of an etcd transaction [default: 128]
-    #[arg(long, value_name = "N", env = "SKEIN_ETCD_MAX_TXN_OPS", hide_short_help = true)]
+    #[arg(long, value_name = "N", env = "SKEIN_ETCD_MAX_TXN_OPS")]
     pub etcd_max_txn_ops: Option<usize>,
     /// Listen address for connections from other peers [default: :6278; none with --solo]
     #[arg(long, value_name = "ADDR", env = "SKEIN_PEER_ADDR")]

@@ -230,7 +230,7 @@ def load(model: Any, key: str, stored: Any) -> Any:
 
 def _has_equality(value: Any) -> bool:
     """Whether `==` compares by value and returns a Boolean, which it does not for NumPy arrays."""
-    compare = type(value).__eq__
+    compare: Any = type(value).__eq__
     if compare is object.__eq__:
         return isinstance(value, Enum)
     return compare(value, value) is True

@@ -119,10 +119,11 @@ impl Cohort {
                     if at == At::Present {
                         self.confirm(&leadership, deadline).await?;
                     }
-                    match (
-                        self.raise(&leadership, Rise { floor: time, ..Rise::default() }, deadline).await,
-                        at,
-                    ) {
+                    // No read can be served without a ceiling, so the first one may use the
+                    // reserve.
+                    let may_use_reserve = shared.leader_state().clock.ceiling() == TxClock::ZERO;
+                    let rise = Rise { floor: time, may_use_reserve, ..Rise::default() };
+                    match (self.raise(&leadership, rise, deadline).await, at) {
                         // The clock ceiling now covers the request's arrival time, so it need not
                         // be raised again.
                         (Ok(()), _) => wait = Wait::ForScans,

@@ -208,7 +208,12 @@ impl Cohort {
         if horizons.is_empty() {
             return Ok(false);
         }
-        self.raise(&leadership, Rise { horizons, over, frees_space, ..Rise::default() }, deadline).await?;
+        self.raise(
+            &leadership,
+            Rise { horizons, over, may_use_reserve: frees_space, ..Rise::default() },
+            deadline,
+        )
+        .await?;
         Ok(true)
     }
 

@@ -113,8 +113,8 @@ pub(crate) struct Rise {
     /// The latest target atlas that is known to be complete. Horizons do not advance while a later
     /// target exists.
     pub(crate) over: u64,
-    /// Whether the new horizons make disk space reclaimable.
-    pub(crate) frees_space: bool,
+    /// Whether the entry may use the reserved disk space, because it frees space or reads need it.
+    pub(crate) may_use_reserve: bool,
 }
 
 impl Request {
@@ -199,9 +199,10 @@ impl Request {
 
     /// Whether the request may use the reserved disk space. Such a request is small, and either
     /// ends a transaction that may have locked rows, or may free space, as a table event does.
+    /// A cohort's first clock ceiling also qualifies.
     pub(super) fn may_use_reserve(&self) -> bool {
         self.unlocks()
-            || matches!(self.command, Command::Raise(Rise { frees_space: true, .. }))
+            || matches!(self.command, Command::Raise(Rise { may_use_reserve: true, .. }))
             || self.transaction().is_some_and(|tx| tx.ops.last().is_some_and(|op| op.table == MARKERS))
     }
 

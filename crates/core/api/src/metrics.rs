@@ -72,6 +72,8 @@ pub const METRICS: &[(MetricKind, &str, &str)] = &[
     (Gauge, "skein_drives_failed", "Drives that are missing, out of date or broken."),
     (Counter, "skein_entries_total", "Log entries proposed by the cohorts that this peer leads."),
     (Histogram, "skein_entry_transactions", "Transactions per log entry."),
+    (Counter, "skein_etcd_errors_total", "Failed etcd requests, by space, method and gRPC code."),
+    (Histogram, "skein_etcd_request_seconds", "Latency of etcd requests, by space and method."),
     (Gauge, "skein_events_oldest_seconds", "How long a handler's oldest event has been due, in the cohorts that this peer leads."),
     (Gauge, "skein_events_waiting", "Events queued for a handler in the cohorts that this peer leads, including those not yet due."),
     (Counter, "skein_flock_dropped_total", "Gossip messages dropped because the queue was full."),
@@ -137,8 +139,6 @@ pub const METRICS: &[(MetricKind, &str, &str)] = &[
     (Counter, "skein_watch_bytes_total", "Bytes sent to watchers."),
     (Counter, "skein_watch_passes_total", "History scans for watchers that had fallen behind the in-memory buffer of recent writes."),
     (Counter, "skein_watch_rows_total", "Versions sent to watchers."),
-    (Histogram, "skein_etcd_request_seconds", "Latency of etcd requests, by space and method."),
-    (Counter, "skein_etcd_errors_total", "Failed etcd requests, by space, method and gRPC code."),
     (Gauge, "skein_watchers", "Open watches."),
     (Counter, "skein_watchers_cut_total", "Watches ended by the server, by reason."),
 ];

@@ -29,8 +29,17 @@ pub(super) struct Store {
     pub(super) cell: Cell,
     pub(super) layout: Layout,
     counts: Mutex<VecDeque<(CountKey, u64)>>,
+    log_start: Mutex<LogStart>,
+}
+
+/// What the last scan of the oldest log rows has found.
+#[derive(Clone)]
+struct LogStart {
     /// No log row precedes this key. Scans start here to skip the tombstones.
-    log_start: Mutex<Bytes>,
+    key: Bytes,
+    /// No row can be deleted until the horizon passes this timestamp. Needless scans are avoided,
+    /// because a scan makes the store sort its write buffer.
+    needed_until: TxClock,
 }
 
 /// The result of a linearizable read of the head.
@@ -45,7 +54,8 @@ type RowVisitor<'a> = &'a mut (dyn FnMut(&ScanRow, &Value) -> Result<bool> + Sen
 
 impl Store {
     pub(super) fn new(cell: Cell, layout: Layout) -> Store {
-        Store { cell, layout, counts: Mutex::default(), log_start: Mutex::new(rows::log_rows(0).start) }
+        let log_start = Mutex::new(LogStart { key: rows::log_rows(0).start, needed_until: TxClock::ZERO });
+        Store { cell, layout, counts: Mutex::default(), log_start }
     }
 
     pub(super) fn slice(&self) -> Slice {
@@ -173,26 +183,32 @@ impl Store {
     /// revision.
     pub(super) async fn trim_log(&self) -> Result<usize> {
         const ROWS_MAX: usize = 256;
-        let (horizon, start) = (self.horizon().await?, locked(&self.log_start).clone());
-        let mut scan =
-            self.scan(self.layout.log, KeyRange { start, ..rows::log_rows(0) }, None, true).await?;
+        let horizon = self.horizon().await?;
+        let LogStart { key: start, mut needed_until } = locked(&self.log_start).clone();
+        if horizon <= needed_until {
+            return Ok(0);
+        }
+        let mut scan = self
+            .scan(self.layout.log, KeyRange { start: start.clone(), ..rows::log_rows(0) }, None, true)
+            .await?;
         let mut old = Vec::new();
         // Chunks start small, because there is usually nothing to delete.
         while old.len() < ROWS_MAX
-            && let chunk @ [.., last] = &scan.next(old.len().max(2), usize::MAX).await?[..]
+            && let chunk @ [_, ..] = &scan.next(old.len().max(2), usize::MAX).await?[..]
         {
             old.extend(chunk.iter().take_while(|row| row.time < horizon).map(|row| row.key.clone()));
-            if horizon <= last.time {
+            if let Some(retained) = chunk.iter().find(|row| horizon <= row.time) {
+                needed_until = retained.time;
                 break;
             }
         }
-        let Some(kept) = old.pop() else { return Ok(0) };
+        let key = old.pop().unwrap_or(start);
         let count = old.len();
         if count != 0 {
             let ops = old.into_iter().map(|key| RowOp::new(self.layout.log, key, WriteOp::Delete)).collect();
             self.cell.write_ops(ops, step_deadline()).await?.committed().ok_or(Error::NO_LEADER)?;
         }
-        *locked(&self.log_start) = kept;
+        *locked(&self.log_start) = LogStart { key, needed_until };
         Ok(count)
     }
 

@@ -16,6 +16,7 @@ mod summary;
 mod valkey;
 
 use clap::{Parser, Subcommand, ValueEnum};
+use skein_allocator as _;
 use skein_bench::{BenchArgs, BenchError, LoadArgs, Target, Workload};
 use std::error::Error;
 use std::io::Write;

@@ -15,6 +15,12 @@ def backend(request):
     return request.config.getoption("--backend")
 
 
+@pytest.fixture(scope="session")
+def only_skein(backend):
+    if backend != "skein":
+        pytest.skip("tests Skein's own behaviour")
+
+
 @pytest.fixture
 def start_cluster(backend, tmp_path):
     """A function with the arguments of `Cluster`, whose clusters stop after the test."""

@@ -79,9 +79,7 @@ class User:
 
 
 @pytest.fixture(scope="module")
-def user(backend):
-    if backend != "skein":
-        pytest.skip("needs Skein's users")
+def user(backend, only_skein):
     with (
         Cluster(backend, 1, ("", "other")) as cluster,
         grpc.insecure_channel(cluster.address()) as channel,

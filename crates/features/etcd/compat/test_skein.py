@@ -12,6 +12,8 @@ import requests
 from cluster import SKEIN, eventually, run
 from transports import Client, WatchStream, build_request
 
+pytestmark = pytest.mark.usefixtures("only_skein")
+
 ALL = {"key": b"\0", "range_end": b"\0"}
 
 
@@ -31,12 +33,6 @@ class Space(Client):
 
     def count(self):
         return self.ok("Range", **ALL, count_only=True).count
-
-
-@pytest.fixture(autouse=True)
-def only_skein(backend):
-    if backend != "skein":
-        pytest.skip("tests Skein's own behaviour")
 
 
 @pytest.fixture

@@ -25,7 +25,8 @@ const GOAWAY: u8 = 7;
 const COMPLETE: u8 = END_HEADERS | END_STREAM;
 const SECOND: Duration = Duration::from_secs(1);
 
-/// Takes a second for each request, and counts those that complete with an intact body.
+/// Takes a second for each request, and counts those that complete with an intact body. A `GET`
+/// instead echoes its body at once.
 struct Counting(AtomicUsize);
 
 impl Handler for Counting {
@@ -34,6 +35,10 @@ impl Handler for Counting {
     }
 
     async fn handle(&self, _: Port, _: &Arc<Connection>, request: Request<RequestBody>) -> Response<Body> {
+        if request.method() == http::Method::GET {
+            let echo = request.into_body().map_err(|_| unreachable!("the request is not reset"));
+            return Response::new(Body::stream(echo));
+        }
         sleep(SECOND).await;
         let mut body = request.into_body();
         while let Some(frame) = body.frame().await {
@@ -121,6 +126,18 @@ async fn control_frame_floods_close_the_connection() {
             client.send(kind, 0, 0, &[0; 8][..length]).await;
         }
         assert!(!client.receives(DATA).await);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_client_may_send_a_ping_for_each_chunk_that_it_receives() {
+    let mut client = Client::connect(&[]).await;
+    client.send(HEADERS, END_HEADERS, 1, &[0x82, 0x86, 0x84]).await;
+    for _ in 0..2 * FRAMES_PER_SECOND_MAX {
+        client.send(DATA, 0, 1, b"x").await;
+        assert!(client.receives(DATA).await);
+        client.send(PING, 0, 0, &[0; 8]).await;
+        assert!(client.receives(PING).await);
     }
 }
 

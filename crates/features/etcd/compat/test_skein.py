@@ -9,7 +9,7 @@ import grpc
 import pytest
 import requests
 
-from cluster import SKEIN, eventually, run
+from cluster import SKEIN, eventually, free_address, run
 from transports import Client, WatchStream, build_request
 
 pytestmark = pytest.mark.usefixtures("only_skein")
@@ -169,21 +169,40 @@ def test_only_the_etcd_api_changes_the_tables(cluster, space):
         assert "only one" in str(space.attempt("Range", key=b"a"))
 
 
+def restore(cluster, backup):
+    cluster.kill(0)
+    shutil.rmtree(cluster.folder / "0")
+    run(SKEIN, "restore", cluster.folder / backup, cluster.folder / "0")
+    cluster.start(0)
+
+
 def test_each_restore_skips_the_revisions_that_clients_have_seen(cluster, space):
     space.ok("LeaseGrant", ID=1, TTL=3600)
     space.ok("Put", key=b"saved", lease=1)
-    cluster.skein("backup", "create", cluster.folder / "backup")
+    cluster.skein("backup", "create", cluster.folder / "a")
     seen = space.ok("Put", key=b"lost").header.revision
-    for _ in range(2):
-        cluster.kill(0)
-        shutil.rmtree(cluster.folder / "0")
-        run(SKEIN, "restore", cluster.folder / "backup", cluster.folder / "0")
-        cluster.start(0)
+    for source, target in "ab", "bc", "ad":
+        restore(cluster, source)
         with closing(Space(cluster.address())) as restored:
+            cluster.skein("backup", "create", cluster.folder / target)
             assert [kv.key for kv in restored.ok("Range", **ALL).kvs] == [b"saved"]
             assert "compacted" in restored.attempt("Range", **ALL, revision=seen)[1]
             seen = restored.ok("LeaseRevoke", ID=1).header.revision
             assert restored.count() == 0
+
+
+def test_a_restore_cancels_the_watches_of_a_space_that_is_not_in_the_backup(cluster):
+    cluster.skein("backup", "create", cluster.folder / "backup")
+    address = free_address()
+    cluster.flags.append(f"--etcd-addr=later={address}")
+    restore(cluster, "backup")
+    with closing(Space(address)) as space:
+        revision = eventually(lambda: space.ok("Range", key=b"a")).header.revision
+        with closing(WatchStream(space)) as stream:
+            # The second revision is from a restore whose clock was a minute ahead.
+            for watch, start in enumerate([7, revision + 60 * 100_000]):
+                stream.call(create_request={**ALL, "start_revision": start})
+                assert stream.compaction(watch).compact_revision == revision
 
 
 def test_an_idle_watch_ends_with_its_client_its_user_or_its_leader(start_cluster):

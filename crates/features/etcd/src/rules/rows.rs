@@ -174,23 +174,37 @@ pub(crate) struct Head {
     pub(crate) compacted: i64,
     /// The cell's timeline when the revisions were assigned.
     pub(crate) timeline: (u64, u64),
-    pub(crate) created: TxClock,
+    /// Whether clients may have seen revisions of another timeline.
+    has_jumped: bool,
 }
 
+/// The time from which the revision after a restore is counted: 1 January 2026, UTC.
+const JUMP_EPOCH: TxClock = TxClock(1_767_225_600_000_000);
+
 impl Head {
-    pub(crate) fn new(timeline: (u64, u64), created: TxClock) -> Head {
-        Head { revision: 1, compacted: -1, timeline, created }
+    pub(crate) fn new(timeline: (u64, u64)) -> Head {
+        Head { revision: 1, compacted: -1, timeline, has_jumped: false }
     }
 
     /// Skips and compacts all revisions that clients may have seen before a restore or a forced
     /// recovery, so that they discard their caches.
     ///
-    /// A fixed step would repeat revisions if a backup were restored twice, so the result also
-    /// grows by 100,000 for each second of the space's age.
+    /// A backup does not record the revisions that were used later, possibly after other restores.
+    /// The result therefore depends only on the clock. It grows by 100,000 per second, which is
+    /// faster than a writer assigns revisions, and has at most 14 digits until 2057.
     pub(crate) fn on_timeline(self, timeline: (u64, u64), now: TxClock) -> Head {
-        let by_age = (now.0.saturating_sub(self.created.0) / 10) as i64;
-        let revision = self.revision.max(by_age) + 1_000_000_000;
-        Head { revision, compacted: revision, timeline, ..self }
+        let by_clock = (now.0.saturating_sub(JUMP_EPOCH.0) / 10) as i64;
+        let is_clock_plausible = self.revision < by_clock;
+        let revision = if is_clock_plausible { by_clock } else { self.revision + 1_000_000_000 };
+        Head { revision, compacted: revision, timeline, has_jumped: true }
+    }
+
+    /// Whether a watch that starts at this revision must be cancelled as compacted. That includes
+    /// the distant future after a jump: an abandoned timeline is ahead if its clock was, and its
+    /// clients would otherwise wait silently.
+    pub(crate) fn cannot_watch_from(&self, revision: i64) -> bool {
+        const AHEAD_MAX: i64 = 1000;
+        (1..self.compacted).contains(&revision) || self.has_jumped && self.revision + AHEAD_MAX < revision
     }
 }
 
@@ -260,6 +274,17 @@ mod tests {
 
     proptest! {
         #[test]
+        fn every_restore_of_any_backup_raises_the_revision(restores: Vec<(prop::sample::Index, u16)>) {
+            let (mut backups, mut now) = (vec![Head::new((1, 0))], JUMP_EPOCH);
+            for (chosen, writes) in restores {
+                now.0 += 1_000_000;
+                let head = chosen.get(&backups).on_timeline((now.0, 0), now);
+                prop_assert!(backups.iter().all(|seen| seen.revision + 1 < head.compacted));
+                backups.push(Head { revision: head.revision + i64::from(writes), ..head });
+            }
+        }
+
+        #[test]
         fn rows_keep_the_order_of_their_keys_and_share_a_cohort(a in key(), b in key(), end in key()) {
             let (row, keys) = (LAYOUT.key_row(&a), Keys::new(&b, &end));
             prop_assert_eq!(row.cmp(&LAYOUT.key_row(&b)), a.cmp(&b));
@@ -278,10 +303,14 @@ mod tests {
     }
 
     #[test]
-    fn a_second_restore_of_a_backup_skips_the_revisions_used_after_the_first() {
-        let backup = Head { revision: 500, ..Head::new((1, 0), TxClock::ZERO) };
-        let [first, second] =
-            [60, 120].map(|seconds| backup.on_timeline((2, 0), TxClock(seconds * 1_000_000)));
-        assert!(1_000_000_500 <= first.compacted && first.revision + 60 * 50_000 < second.compacted);
+    fn with_a_wrong_clock_a_restore_still_cancels_the_watches_of_other_timelines() {
+        let (backup, now) = (Head { revision: 500, ..Head::new((1, 0)) }, JUMP_EPOCH.0 + (1 << 40));
+        assert!(!backup.cannot_watch_from(i64::MAX));
+        let abandoned = backup.on_timeline((2, 0), TxClock(now));
+        for clock in [0, now - 1_000_000, now + 1_000_000] {
+            let head = backup.on_timeline((3, 0), TxClock(clock));
+            assert!(head.cannot_watch_from(1_000_000) && head.cannot_watch_from(abandoned.revision + 1));
+            assert!(!head.cannot_watch_from(head.revision + 1));
+        }
     }
 }

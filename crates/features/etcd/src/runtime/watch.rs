@@ -11,7 +11,7 @@ use crate::rules::messages::{
     Event, Header, KeyValue, WatchCreateRequest, WatchRequest, WatchResponse, event_kind, filter,
 };
 use crate::rules::range::Keys;
-use crate::rules::rows::KEY_BYTES_MAX;
+use crate::rules::rows::{Head, KEY_BYTES_MAX};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use skein_model::planted::{self, Bug};
@@ -97,7 +97,7 @@ impl WatchStream {
             let head = self.space.current(deadline).await?.head;
             self.revision = self.revision.max(head.revision);
             if let Some(create) = request.create_request {
-                self.create(create, head.compacted);
+                self.create(create, head);
             } else if let Some(cancel) = request.cancel_request {
                 if let Some(watch) = self.watches.remove(&cancel.watch_id) {
                     self.watch_bytes -= watch.request.size();
@@ -178,8 +178,8 @@ impl WatchStream {
         self.responses.push_mut(response(id, self.revision))
     }
 
-    fn create(&mut self, mut request: WatchCreateRequest, compacted: i64) {
-        let (mut id, start) = (request.watch_id, request.start_revision);
+    fn create(&mut self, mut request: WatchCreateRequest, head: Head) {
+        let (mut id, start, compacted) = (request.watch_id, request.start_revision, head.compacted);
         if start < 0 {
             return self.reject(&Error::COMPACTED.message);
         } else if request.keys().is_empty() {
@@ -202,7 +202,7 @@ impl WatchStream {
         let is_catching_up = next <= self.revision;
         self.watches.insert(id, Watch { request, next, compacted, is_catching_up, had_events: false });
         self.respond(id).created = true;
-        if (1..compacted).contains(&start) {
+        if head.cannot_watch_from(start) {
             self.end_as_compacted(id, compacted);
         }
     }

@@ -228,30 +228,35 @@ impl Writer {
     async fn take_over(&mut self) -> Result<()> {
         let Store { cell, layout, .. } = &*self.store;
         let found = self.store.head().await?;
-        if found.as_ref().is_some_and(|it| it.head.timeline != cell.state().timeline()) {
+        if found.as_ref().is_none_or(|it| it.head.timeline != cell.state().timeline()) {
             // This peer's catalog may be the outdated one.
             cell.refresh(step_deadline()).await?;
         }
-        let (timeline, marker) = (cell.state().timeline(), layout.key_row(b""));
+        let (state, marker) = (cell.state(), layout.key_row(b""));
+        let timeline = state.timeline();
         let has_marker =
             cell.read_boxed(layout.keys, marker.clone(), None, step_deadline()).await?.value.is_some();
-        let (head, other_op) = match found.as_ref().map(|it| it.head) {
+        let mut ops = Vec::new();
+        let (mut head, must_jump) = match found.as_ref().map(|it| it.head) {
             None if self.store.is_empty().await? => {
-                let mark = RowOp::new(layout.keys, marker, WriteOp::Update(rows::encode(&())));
-                (Head::new(timeline, cell.now()), Some(mark))
+                ops.push(RowOp::new(layout.keys, marker, WriteOp::Update(rows::encode(&()))));
+                // The space may have existed among the writes that were undone.
+                (Head::new(timeline), state.backups.restored.is_some() || state.recovered_at != 0)
             }
-            Some(head) if has_marker && head.timeline == timeline => (head, None),
-            Some(head) if has_marker => {
-                let head = head.on_timeline(timeline, cell.now());
-                let record = LogRecord { first: head.revision, last: head.revision, events: Vec::new() };
-                (head, Some(log_op(*layout, &record)))
-            }
+            Some(head) if has_marker => (head, head.timeline != timeline),
             _ => {
                 let text = "only one of the space's two tables has rows; restore both, or drop both";
                 return Err(Error::new(code::UNAVAILABLE, text));
             }
         };
-        let ops = [head_op(*layout, &head, found.map(|it| it.version))].into_iter().chain(other_op).collect();
+        if must_jump {
+            head = head.on_timeline(timeline, cell.now());
+            ops.push(log_op(
+                *layout,
+                &LogRecord { first: head.revision, last: head.revision, events: Vec::new() },
+            ));
+        }
+        ops.push(head_op(*layout, &head, found.map(|it| it.version)));
         self.head_version =
             cell.write_ops(ops, step_deadline()).await?.committed().ok_or(Error::NO_LEADER)?;
         self.draft = Draft::after(head);

@@ -187,6 +187,11 @@ impl CatalogState {
         (self.site().0, self.recovered_at)
     }
 
+    /// Whether the cell has been restored from a backup, or has had a forced recovery.
+    pub fn has_changed_timeline(&self) -> bool {
+        self.backups.restored.is_some() || self.recovered_at != 0
+    }
+
     /// This cell's current and former sites.
     pub fn home(&self) -> Home {
         // Extract the original cell's site ID from the cell name in the backup, which ends with

@@ -241,7 +241,7 @@ impl Writer {
             None if self.store.is_empty().await? => {
                 ops.push(RowOp::new(layout.keys, marker, WriteOp::Update(rows::encode(&()))));
                 // The space may have existed among the writes that were undone.
-                (Head::new(timeline), state.backups.restored.is_some() || state.recovered_at != 0)
+                (Head::new(timeline), state.has_changed_timeline())
             }
             Some(head) if has_marker => (head, head.timeline != timeline),
             _ => {

@@ -43,7 +43,7 @@ pub enum SchemaFault {
     )]
     Memory,
     /// A managed table has a setting that is meant for the rows of clients.
-    #[error("A table with writes : server cannot have expire, keep : memory, backup : no or an index, at")]
+    #[error("A table with writes : server cannot have expire, keep : memory, backup : no or an index")]
     Managed,
     /// The field `writes` or `backup` is neither `yes` nor `no`.
     #[error("Expected yes or no, but found")]

@@ -1,6 +1,7 @@
 #!/usr/bin/env python3
-"""Turns Linux binaries of Skein into an archive, a .deb, an .rpm, a wheel and an npm package.
+"""Builds a release: the server's packages, the clients, the container files, the chart and an SBOM.
 
+Without arguments, it first compiles the server. Otherwise it packages the given Linux binaries.
 The first binary has to run on this machine, because it writes the man pages and the completions.
 Additional binaries are for other architectures. The npm package holds all of them.
 """
@@ -21,9 +22,12 @@ import time
 import zipfile
 from dataclasses import dataclass
 from pathlib import Path
+from urllib.parse import quote
 
 DIST = Path(__file__).resolve().parent
 ROOT = DIST.parent
+TARGET = Path(os.environ.get("CARGO_TARGET_DIR", ROOT / "target")).resolve()
+CONSOLE_LICENCES = ROOT / "crates/interfaces/console/vendor/LICENSES.txt"
 SUMMARY = "distributed, transactional key-value database with an HTTP API"
 DESCRIPTION = """Skein keeps the history of every row, commits multi-row writes atomically, and speaks plain HTTP. It runs on one server, or on three or more for fault tolerance."""
 LICENCE = "MIT OR Apache-2.0"
@@ -38,6 +42,9 @@ It gives tests a real database without a container:
 
 When the server is ready, `ready.json` has its addresses. SIGTERM stops it.
 """
+# The formats, with the tools that they need. Those of the first group exist once per architecture.
+BINARY_FORMATS = {"archive": "tar", "deb": "dpkg-deb", "rpm": "rpmbuild", "wheel": None, "container": "tar"}
+FORMATS = {**BINARY_FORMATS, "npm": "npm", "clients": "npm", "chart": "helm", "sbom": None}
 # Maps the ELF machine type to the architecture names used by the kernel, Debian and Node.js.
 PROCESSORS = {62: ("x86_64", "amd64", "x64"), 183: ("aarch64", "arm64", "arm64")}
 
@@ -104,33 +111,49 @@ class Binary:
         return Binary(path, *names, (2, glibc), "libgcc_s" in needs)
 
 
-def third_party_licences(binaries):
+def linked_crates(binaries):
+    """Returns Cargo's metadata for each third-party crate in the binaries."""
+    targets = [f"{it.machine}-unknown-linux-gnu" for it in binaries]
+    # The metadata's own graph also has the crates that only macros and test programs use.
+    tree = run("cargo", "tree", "--locked", "--package=skein", "--edges=normal,no-proc-macro",
+               "--prefix=none", *(f"--target={it}" for it in targets), cwd=ROOT)
+    linked = set(re.findall(r"^(\S+) v(\S+)", tree, re.M))
+    metadata = run("cargo", "metadata", "--locked", "--format-version=1",
+                   *(f"--filter-platform={it}" for it in targets), cwd=ROOT)
+    packages = json.loads(metadata)["packages"]
+    return [it for it in packages if it["source"] and (it["name"], it["version"]) in linked]
+
+
+def third_party_licences(crates):
     """Collects the licences of all bundled components, grouping identical texts."""
-    targets = [f"--filter-platform={it.machine}-unknown-linux-gnu" for it in binaries]
-    graph = json.loads(run("cargo", "metadata", "--locked", "--format-version=1", *targets, cwd=ROOT))
-    packages = {package["id"]: package for package in graph["packages"]}
-    edges = {node["id"]: node["deps"] for node in graph["resolve"]["nodes"]}
-    linked, next_ids = set(), [id for id in packages if packages[id]["name"] == "skein"]
-    while next_ids:
-        for edge in edges[next_ids.pop()]:
-            if edge["pkg"] not in linked and any(it["kind"] is None for it in edge["dep_kinds"]):
-                linked.add(edge["pkg"])
-                next_ids.append(edge["pkg"])
 
     def is_licence(path):
         return re.search(r"licen[cs]e|copying|notice", path.name, re.I) and path.suffix != ".rs"
 
     index, users = [], {}
-    for package in (packages[id] for id in sorted(linked) if packages[id]["source"]):
+    for package in crates:
         name = f"{package['name']} {package['version']}"
         index.append(f"{name}: {package['license']}  {', '.join(package['authors'])}".strip())
         for path in filter(is_licence, files_in(Path(package["manifest_path"]).parent)):
             users.setdefault(path.read_text(errors="replace").strip(), []).append(name)
-    for path in filter(is_licence, files_in(ROOT / "crates/interfaces/console/vendor")):
-        users.setdefault(path.read_text().strip(), []).append("the console")
+    users[CONSOLE_LICENCES.read_text().strip()] = ["the console"]
     users[(ROOT / "data/README.md").read_text().strip()] = ["the airports of skein demo"]
     texts = [f"{'=' * 80}\n" + "\n".join(names) + f"\n\n{text}\n" for text, names in users.items()]
     return "\n".join(["Skein contains the following third-party work.\n", *sorted(index), "", *texts])
+
+
+def check_versions(version):
+    """Fails unless the checkout's packages have the same version as the binary."""
+    for file, line in [
+        ("Cargo.toml", f'version = "{version}"'),
+        ("clients/python/pyproject.toml", f'version = "{version}"'),
+        ("clients/js/package.json", f'  "version": "{version}",'),
+        ("dist/chart/Chart.yaml", f"version: {version}"),
+        ("dist/chart/Chart.yaml", f'appVersion: "{version}"'),
+    ]:
+        if line not in (ROOT / file).read_text().splitlines():
+            fail(f"cannot package version {version}", f"{file} has another version",
+                 "update that file, or build the binary from this checkout")
 
 
 class Release:
@@ -140,12 +163,14 @@ class Release:
         self.binaries, self.out, self.maintainer = binaries, out, maintainer
         skein = binaries[0].path
         self.version = run(skein, "--version").split()[1]
+        check_versions(self.version)
         self.time = int(os.environ.get("SOURCE_DATE_EPOCH", time.time()))
         run(skein, "man", work / "man")
         self.man_pages = files_in(work / "man")
         self.completions = {it: run(skein, "completions", it) for it in ("bash", "zsh", "fish")}
         self.licences = {name: (ROOT / name).read_text() for name in ("LICENSE-MIT", "LICENSE-APACHE")}
-        self.licences["THIRD-PARTY-LICENSES"] = third_party_licences(binaries)
+        self.crates = linked_crates(binaries)
+        self.licences["THIRD-PARTY-LICENSES"] = third_party_licences(self.crates)
 
     def put_licences(self, folder):
         for name, text in self.licences.items():
@@ -182,8 +207,18 @@ class Release:
         name = f"skein-{self.version}-{binary.machine}-linux"
         self.put_program(stage / name, binary)
         self.put_licences(stage / name / "share/doc/skein")
+        self.tar(f"{name}.tar.gz", stage)
+
+    def container(self, stage, binary):
+        """Writes a build context for `docker build -`."""
+        put(stage / "Dockerfile", DIST / "Containerfile")
+        put(stage / "bin/skein", binary.path, 0o755)
+        self.put_licences(stage / "share/doc/skein")
+        self.tar(f"skein-{self.version}-{binary.machine}-container.tar.gz", stage)
+
+    def tar(self, name, folder):
         run("tar", "--sort=name", "--owner=0", "--group=0", "--numeric-owner", f"--mtime=@{self.time}",
-            "-czf", self.out / f"{name}.tar.gz", "-C", stage, name)
+            "-czf", self.out / name, "-C", folder, *sorted(os.listdir(folder)))
 
     def deb(self, stage, binary):
         self.put_program(stage / "usr", binary, zsh="vendor-completions")
@@ -278,30 +313,77 @@ class Release:
         }, indent=2))
         run("npm", "pack", "--pack-destination", self.out, cwd=stage)
 
+    def clients(self, stage):
+        # A copy keeps stale build products out of the packages, and leaves the checkout unchanged.
+        generated = shutil.ignore_patterns("node_modules", "types", "__pycache__", ".venv")
+        shutil.copytree(ROOT / "clients", stage / "clients", ignore=generated)
+        self.put_licences(stage)
+        run(sys.executable, "-m", "pip", "wheel", "--no-deps", "--wheel-dir", self.out, stage / "clients/python")
+        run("npm", "ci", "--include=dev", "--ignore-scripts", "--no-audit", cwd=stage / "clients/js")
+        run("npm", "pack", "--pack-destination", self.out, cwd=stage / "clients/js")
+
+    def chart(self, _stage):
+        run("helm", "package", DIST / "chart", "--destination", self.out)
+
+    def sbom(self, _stage):
+        """Lists the server's Rust crates and the console's JavaScript libraries, in CycloneDX 1.6."""
+
+        def library(ecosystem, name, version, licence):
+            return {
+                "type": "library", "name": name, "version": version,
+                "purl": f"pkg:{ecosystem}/{quote(name)}@{quote(version)}",
+                # Some crates use Cargo's former syntax, as in MIT/Apache-2.0.
+                "licenses": [{"expression": re.sub(" */ *", " OR ", licence)}],
+            }
+
+        crates = [library("cargo", it["name"], it["version"], it["license"]) for it in self.crates]
+        bundled = re.findall(r"^== (\S+) (\S+) \((.+)\) ==$", CONSOLE_LICENCES.read_text(), re.M)
+        put(self.out / f"skein-{self.version}.cdx.json", json.dumps({
+            "bomFormat": "CycloneDX",
+            "specVersion": "1.6",
+            "metadata": {
+                "timestamp": time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(self.time)),
+                "component": {**library("generic", "skein", self.version, LICENCE), "type": "application"},
+            },
+            "components": crates + [library("npm", *it) for it in bundled],
+        }, indent=2))
+        put(self.out / f"skein-{self.version}-licenses.txt", "\n".join(self.licences.values()))
+
 
 def launcher(program):
     """Returns a wrapper script that uses exec, so that signals reach the server."""
     return f'#!/bin/sh\nexec "$(dirname "$(readlink -f "$0")")/{program}" "$@"\n'
 
 
+def compile_server():
+    command = ["cargo", "build", "--profile=dist", "--locked", "--package=skein", f"--target-dir={TARGET}"]
+    if subprocess.run(command, cwd=ROOT, check=False).returncode != 0:
+        fail("cannot compile the server", "cargo failed", "fix the error above and try again")
+    return TARGET / "dist/skein"
+
+
 def main():
-    formats = ["archive", "deb", "rpm", "wheel", "npm"]
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("binary", type=Path, nargs="+")
-    parser.add_argument("--out", type=Path, default=ROOT / "target/packages", help="default: target/packages")
-    parser.add_argument("--format", choices=formats, action="append", help="build only this format; may be repeated")
+    parser.add_argument("binary", type=Path, nargs="*")
+    parser.add_argument("--out", type=Path, default=TARGET / "packages", help="default: target/packages")
+    parser.add_argument("--format", choices=FORMATS, action="append", help="build only this format; may be repeated")
     parser.add_argument("--maintainer", default="Skein maintainers <maintainers@skein.example>",
                         help="name and address for the .deb")
     args = parser.parse_args()
+    formats = {name: FORMATS[name] for name in args.format or FORMATS}
+    tools = {"cargo", "strip", "readelf", "sha256sum", *formats.values()} - {None}
+    if missing := sorted(tool for tool in tools if not shutil.which(tool)):
+        fail("cannot build the packages", f"these tools are missing: {', '.join(missing)}",
+             "install them, or choose other packages with --format")
     os.umask(0o022)
     with tempfile.TemporaryDirectory() as folder:
         work = Path(folder)
         (work / "out").mkdir()
-        binaries = [Binary.read(path, work) for path in args.binary]
+        binaries = [Binary.read(path, work) for path in args.binary or [compile_server()]]
         release = Release(binaries, work, work / "out", args.maintainer)
-        for name in dict.fromkeys(args.format or formats):
-            if name == "npm":
-                release.npm(work / name)
+        for name in formats:
+            if name not in BINARY_FORMATS:
+                getattr(release, name)(work / name)
             else:
                 for binary in binaries:
                     getattr(release, name)(work / f"{name}-{binary.machine}", binary)

@@ -4,14 +4,15 @@
 set -euo pipefail
 cd "$(dirname "$0")/.."
 case ${1:-} in
-  "") checks=(archive wheel npm deb chart) ;;
-  --slow) checks=(archive wheel npm deb chart tutorials lintian rpm debian image kubernetes) ;;
+  "") checks=(archive wheel npm deb chart sbom) ;;
+  --slow) checks=(archive wheel npm deb chart sbom clients tutorials installed lintian rpm debian image kubernetes) ;;
   -*) echo "usage: dist/test.sh [--slow | CHECK...]" >&2; exit 2 ;;
   *) checks=("$@") ;;
 esac
 target=$(realpath -m "${CARGO_TARGET_DIR:-target}")
 WORK=$(mktemp -d)
 trap 'rm -rf --one-file-system "$WORK"' EXIT
+export SBOM_TOOLS=$target/tools-sbom
 export WORK OUT=$WORK/out PATH=$PATH:$target/tools-chart/bin:$target/tools-kubernetes/bin
 
 # These succeed if a program is present, or can be installed from Debian or conda-forge.
@@ -36,6 +37,12 @@ can_run() {
     npm) command -v npm > /dev/null ;;
     deb) command -v dpkg-deb > /dev/null && from_debian systemd-analyze systemd ;;
     chart) from_conda chart kubernetes-helm=4.2.0 yq=4.1.2 && from_debian bwrap bubblewrap ;;
+    sbom)
+      [ -d "$SBOM_TOOLS/cyclonedx" ] || python3 -m pip install --quiet --disable-pip-version-check \
+        --root-user-action ignore --no-warn-conflicts --target "$SBOM_TOOLS" \
+        'cyclonedx-python-lib[json-validation]==11.14.0' ;;
+    clients) can_run wheel && can_run npm ;;
+    installed) can_run clients && can_run rpm ;;
     lintian) from_debian lintian lintian ;;
     rpm) from_debian rpmbuild rpm && debian_root ;;
     debian) from_debian systemd-nspawn systemd-container && debian_root ;;
@@ -59,13 +66,16 @@ for check in "${checks[@]}"; do
   if ! can_run "$check"; then echo "SKIPPED dist-$check: a tool or a permission is missing"; continue; fi
   runnable+=("$check")
   case $check in
-    wheel | npm | rpm | deb) formats+=(--format "$check") ;;
+    wheel | npm | rpm | deb | chart | sbom | clients) formats+=(--format "$check") ;;
+    installed) formats+=(--format={wheel,npm,rpm,deb}) ;;
+    image) formats+=(--format container) ;;
+    kubernetes) formats+=(--format chart) ;;
     lintian | debian) formats+=(--format deb) ;;
   esac
 done
 dist/package.py --out "$OUT" "${formats[@]}" "${SKEIN:-$target/debug/skein}"
 mkdir "$WORK/archive"
-tar -xzf "$OUT"/*.tar.gz --strip-components 1 -C "$WORK/archive"
+tar -xzf "$OUT"/*-linux.tar.gz --strip-components 1 -C "$WORK/archive"
 
 for check in "${runnable[@]}"; do
   echo "== $check ($SECONDS s)"

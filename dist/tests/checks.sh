@@ -26,17 +26,24 @@ start_write_stop() {
 # Writes ./skein, which runs the archive's binary in a root that has only the C library.
 with_only_glibc() {
   local root=$PWD/root
-  mkdir -p "$root"/{etc,dev,proc,tmp} "$root$CHECKOUT"
+  mkdir "$root"
   cp "$WORK/archive/bin/skein" "$root"
   for library in $(ldd "$root/skein" | grep -o '/[^ ]*'); do
     [[ $library =~ /(ld-linux.*|lib(c|m|dl|rt|pthread|gcc_s)\.so\..)$ ]]
     cp --parents "$library" "$root"
   done
+  run_in "$root" /skein
+}
+
+# run_in ROOT PROGRAM: writes ./skein, which runs the program in that root.
+run_in() {
+  local root=$1
+  mkdir -p "$root"/{etc,dev,proc,tmp} "$root$CHECKOUT"
   echo '127.0.0.1 localhost' > "$root/etc/hosts"
   cat > skein <<END
 #!/bin/sh
 exec unshare --mount sh -c 'for it in /dev /proc /tmp "$CHECKOUT"; do mount --rbind "\$it" "$root\$it"; done
-  exec unshare --root="$root" --wd="\$PWD" /skein "\$@"' sh "\$@"
+  exec unshare --root="$root" --wd="\$PWD" $2 "\$@"' sh "\$@"
 END
   chmod +x skein
 }
@@ -49,21 +56,85 @@ check_archive() {
   start_write_stop ./skein
 }
 
+# Runs the tutorials whose names start with $1, using ./skein.
+follow_tutorials() {
+  SKEIN=$PWD/skein env -C "$CHECKOUT" cargo test --quiet --offline --workspace --test e2e "tutorial::$1" \
+    2>&1 | tee tutorials.log
+  grep -q '^test result: ok. [1-9]' tutorials.log
+}
+
 check_tutorials() {
   with_only_glibc
-  SKEIN=$PWD/skein bash -c 'cd "$0" && cargo test --offline --workspace --test e2e tutorial::' "$CHECKOUT"
+  follow_tutorials ""
+}
+
+# Installs each package into a new Debian root, and follows the first tutorial with it.
+check_installed() {
+  local root=$PWD/root prefix=$PWD/root/usr/local
+  for format in archive deb rpm wheel npm; do
+    echo "$format"
+    cp -a "$WORK/debian" root
+    case $format in
+      archive) tar -xzf "$OUT"/*-linux.tar.gz --strip-components 1 --no-overwrite-dir -C "$prefix" ;;
+      deb) cp "$OUT"/*.deb root/skein.deb && chroot root dpkg --install /skein.deb ;;
+      rpm) rpm --root "$root" --nodeps --install "$OUT"/*.rpm ;;
+      wheel) pip_install --prefix "$prefix" "$OUT"/skeindb_server-*.whl ;;
+      npm) npm_install --global --prefix "$prefix" "$OUT"/skeindb-server-*.tgz ;;
+    esac > /dev/null
+    run_in "$root" "$(chroot root env PATH=/usr/local/bin:/usr/bin sh -c 'command -v skein')"
+    follow_tutorials first_row
+    rm -rf --one-file-system root
+  done
+}
+
+pip_install() {
+  python3 -m venv --without-pip venv
+  python3 -m pip --quiet --disable-pip-version-check --python venv/bin/python install --no-index "$@"
+}
+
+npm_install() {
+  echo '{}' > package.json
+  npm install --silent --offline --no-audit --no-fund --cache cache "$@"
+}
+
+# The JavaScript client reads a row that the Python client has written.
+check_clients() {
+  pip_install "$OUT"/skeindb-*.whl
+  npm_install --legacy-peer-deps "$OUT"/skeindb-[0-9]*.tgz
+  [ -s node_modules/skeindb/types/index.d.ts ]
+  "$WORK/archive/bin/skein" serve --solo --init db > server.log &
+  eventually "$WORK/archive/bin/skein" table create fruit
+  venv/bin/python -c 'import skeindb; skeindb.connect("localhost:7070").table("fruit").put("apple", 42)'
+  node --input-type=module -e 'import { connect } from "skeindb"
+    const db = await connect("localhost:7070")
+    process.exit((await db.table("fruit").get("apple")).value === 42 ? 0 : 1)'
+}
+
+# The SBOM is valid, and lists every crate whose source path occurs in the binary.
+check_sbom() {
+  PYTHONPATH=$SBOM_TOOLS python3 - "$OUT"/*.cdx.json "$WORK/archive/bin/skein" <<'END'
+import json, pathlib, re, sys
+from cyclonedx.schema import SchemaVersion
+from cyclonedx.validation.json import JsonStrictValidator
+
+sbom, binary = (pathlib.Path(it).read_bytes().decode("latin-1") for it in sys.argv[1:])
+error = JsonStrictValidator(SchemaVersion.V1_6).validate_str(sbom)
+assert error is None, error
+listed = {"{name}-{version}".format(**it) for it in json.loads(sbom)["components"]}
+found = set(re.findall(r"/registry/src/[^/]+/([^/]+)/", binary))
+assert found and found <= listed, found - listed
+assert any(it.startswith("lit-html-") for it in listed)
+END
 }
 
 check_wheel() {
-  python3 -m venv --without-pip venv
-  python3 -m pip --quiet --disable-pip-version-check --python venv/bin/python install --no-index "$OUT"/*.whl
+  pip_install "$OUT"/skeindb_server-*.whl
   venv/bin/skein --version
   start_write_stop venv/bin/skeindb-server
 }
 
 check_npm() {
-  echo '{}' > package.json
-  npm install --silent --offline --no-audit --no-fund --cache cache "$OUT"/*.tgz
+  npm_install "$OUT"/skeindb-server-*.tgz
   npx --offline --cache cache skeindb-server --version
   start_write_stop node_modules/.bin/skein
 }
@@ -141,7 +212,8 @@ check_image() {
   base=$("${buildah[@]}" from scratch)
   "${buildah[@]}" add --quiet "$base" "$WORK/debian" /
   "${buildah[@]}" commit --quiet "$base" debian:12-slim > /dev/null
-  "${buildah[@]}" build --quiet --pull-never --format docker -f "$CHECKOUT/dist/Containerfile" -t skein "$WORK/archive"
+  tar -xzf "$OUT"/*-container.tar.gz --one-top-level=context
+  "${buildah[@]}" build --quiet --pull-never --format docker -t skein context
   image=$("${buildah[@]}" from --pull-never skein)
   "${buildah[@]}" inspect --type image skein > image.json
   words() { python3 -c "import json; c = json.load(open('image.json'))['Docker']['config']; print(*$1)"; }
@@ -156,11 +228,10 @@ check_image() {
       kill \$!; wait \$!" > run.log 2>&1 || { cat run.log; false; }
 }
 
-CHART=(db "$CHECKOUT/dist/chart" --namespace shop --set image=skein:test)
+CHART=(db "$OUT"/skein-*.tgz --namespace shop --set image=skein:test)
 
 check_chart() {
   helm lint --quiet --strict "${CHART[@]:1}"
-  grep -qx "appVersion: \"$("$WORK/archive/bin/skein" --version | cut -d' ' -f2)\"" "${CHART[1]}/Chart.yaml"
   helm template "${CHART[@]}" | yq --slurp . > rendered.json
   PATH=$WORK/archive/bin:$PATH "$CHECKOUT/dist/tests/pods.py" rendered.json
 }

@@ -16,8 +16,9 @@
 use skein_files::{FileError, Kind};
 use skein_model::number::parse_u64;
 use skein_model::{CellId, HostId, StoreId};
-use skein_storage::disk::HeldDir;
-use skein_storage::drives::IDENTITY_FILE;
+use skein_storage::disk::{HeldDir, RealDisk};
+use skein_storage::drives::{IDENTITY_FILE, RealDrives};
+use skein_storage::engine::{EngineError, LsmEngine};
 use std::fs::{self, DirBuilder, File, OpenOptions, TryLockError};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
@@ -98,7 +99,7 @@ pub enum DataDirError {
         /// The process that holds the lock.
         holder: Holder,
     },
-    /// `skein.id` cannot be read or written, is damaged, or was written by a later release.
+    /// `skein.id` cannot be read or written, or is damaged; or a file has an unsupported format.
     #[error(transparent)]
     File(#[from] FileError),
     /// An I/O error.
@@ -366,6 +367,26 @@ pub fn read_identity(dir: &Path) -> Result<Identity, DataDirError> {
         return Err(DataDirError::NotInitialised { dir: dir.to_owned() });
     };
     decode(&body).map_err(|detail| FileError::Damaged { file: path.display().to_string(), detail }.into())
+}
+
+/// Rejects a catalog or a store in another format. Opening the cell would detect that too, but only
+/// after it has recovered the log. Other errors are left for it to report.
+pub fn check_formats(dir: &Path) -> Result<(), DataDirError> {
+    use skein_catalog::file;
+    let Ok(disk) = RealDisk::open(dir) else { return Ok(()) };
+    for name in [file::REPLICA, file::LEARNED] {
+        if let Err(error @ FileError::UnsupportedFormat { .. }) = file::read(&disk, name) {
+            return Err(error.into());
+        }
+    }
+    for (_, store) in RealDrives::store_dirs(dir).unwrap_or_default() {
+        if let Err(EngineError::UnsupportedFormat { what, found, supported }) =
+            LsmEngine::check_format(&store)
+        {
+            return Err(FileError::UnsupportedFormat { file: what, found, known: supported }.into());
+        }
+    }
+    Ok(())
 }
 
 fn draw_id(dir: &Path) -> Result<u64, DataDirError> {

@@ -139,7 +139,7 @@ pub fn run(args: &DoctorArgs) -> Result<Exit, CliError> {
 fn file_exit(error: &FileError) -> Exit {
     match error {
         FileError::Damaged { .. } => Exit::Damaged,
-        FileError::Newer { .. } => Exit::WrongDirectory,
+        FileError::UnsupportedFormat { .. } => Exit::WrongDirectory,
         _ => Exit::Failed,
     }
 }

@@ -56,8 +56,8 @@ pub fn trouble(what: String, dir: &Path, error: &DataDirError) -> CliError {
             "omit --host, --cell and --join to use the directory as it is, or choose another one".to_owned(),
         ),
         DataDirError::InUse { holder, .. } => (Exit::InUse, holder.advice()),
-        DataDirError::File(FileError::Newer { .. }) => {
-            (Exit::WrongDirectory, "use the release that wrote the directory, or a later one".to_owned())
+        DataDirError::File(FileError::UnsupportedFormat { .. }) => {
+            (Exit::WrongDirectory, "use the version of Skein that wrote the directory".to_owned())
         }
         DataDirError::File(FileError::Damaged { .. }) => (
             Exit::Damaged,

@@ -185,6 +185,7 @@ fn take_directory(args: &ServeArgs) -> Result<Lock, DataDirError> {
         // Check that this is a data directory before locking it, because locking creates a file.
         data_dir::read_identity(&args.dir)?;
     }
+    data_dir::check_formats(&args.dir)?;
     Lock::take(&args.dir)
 }
 
@@ -674,8 +675,9 @@ fn cannot_open(dir: &Path, error: &OpenError) -> CliError {
         OpenError::Log(e) => log_exit(e),
         OpenError::Drives(DrivesError::Engine(e)) | OpenError::Rows(RowsError::Engine(e)) => engine_exit(e),
         error if error.is_damage() => Exit::Damaged,
-        OpenError::Catalog(OpenCatalogError::File(FileError::Newer { .. }))
-        | OpenError::DriveTable(FileError::Newer { .. }) => Exit::WrongDirectory,
+        OpenError::Catalog(OpenCatalogError::File(FileError::UnsupportedFormat { .. }))
+        | OpenError::DriveTable(FileError::UnsupportedFormat { .. })
+        | OpenError::PeerState(FileError::UnsupportedFormat { .. }) => Exit::WrongDirectory,
         OpenError::NotSolo { .. } | OpenError::Transport(StartError::Tls(_)) => Exit::Config,
         _ => Exit::Failed,
     };
@@ -699,7 +701,7 @@ fn cannot_open(dir: &Path, error: &OpenError) -> CliError {
             "no requests were served; `skein doctor {dir}` lists all damage. Restore a backup or, if other \
              peers have the same rows, run `skein forget HOST` and start with an empty directory"
         )),
-        Exit::WrongDirectory => trouble.next("use the release that wrote the directory, or a later one"),
+        Exit::WrongDirectory => trouble.next("use the version of Skein that wrote the directory"),
         Exit::Config => trouble,
         _ => trouble.next(format!("check the permissions and free space of {dir}, then start again")),
     }
@@ -718,7 +720,7 @@ pub fn log_exit(error: &LogError) -> Exit {
 pub fn engine_exit(error: &EngineError) -> Exit {
     match error {
         EngineError::Damaged { .. } => Exit::Damaged,
-        EngineError::NewerFormat { .. } => Exit::WrongDirectory,
+        EngineError::UnsupportedFormat { .. } => Exit::WrongDirectory,
         _ => Exit::Failed,
     }
 }

@@ -121,7 +121,9 @@ fn machine_error(error: FileError) -> MachineError {
     match error {
         error if error.is_full() => MachineError::Full(error.to_string()),
         FileError::Io { .. } => MachineError::Failed(error.to_string()),
-        FileError::Damaged { .. } | FileError::Newer { .. } => MachineError::Damaged(error.to_string()),
+        FileError::Damaged { .. } | FileError::UnsupportedFormat { .. } => {
+            MachineError::Damaged(error.to_string())
+        }
     }
 }
 

@@ -45,19 +45,25 @@ pub enum FileError {
         /// What was expected and found.
         detail: String,
     },
-    /// The file was written by a newer release.
-    #[error(
-        "{file} has format {found}, but this release only supports formats up to {known}; start the newer \
-         release"
-    )]
-    Newer {
+    /// The file is intact, but its format is too old or too new.
+    #[error("{file} {}", describe_format(*found, *known))]
+    UnsupportedFormat {
         /// The affected file.
         file: String,
         /// The file's format version.
         found: u32,
-        /// The newest format that this release can read.
+        /// The format that this release reads.
         known: u32,
     },
+}
+
+/// Explains an unsupported format, in words that follow the name of a file.
+pub fn describe_format(found: u32, known: u32) -> String {
+    let writer = if found < known { "an earlier" } else { "a later" };
+    let this = env!("CARGO_PKG_VERSION");
+    format!(
+        "was written by {writer} version of Skein: it has format {found}, and Skein {this} uses format {known}"
+    )
 }
 
 impl FileError {
@@ -67,7 +73,7 @@ impl FileError {
             FileError::Io { source, .. } => {
                 matches!(source.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
             }
-            FileError::Damaged { .. } | FileError::Newer { .. } => false,
+            FileError::Damaged { .. } | FileError::UnsupportedFormat { .. } => false,
         }
     }
 }
@@ -125,12 +131,14 @@ impl Kind {
         if line != self.first_line(format, body).as_bytes() {
             return Err(damaged("its length or checksum does not match its first line".to_owned()));
         }
-        if self.format < format {
-            return Err(FileError::Newer { file: path.to_owned(), found: format, known: self.format });
+        if format != self.format {
+            return Err(FileError::UnsupportedFormat {
+                file: path.to_owned(),
+                found: format,
+                known: self.format,
+            });
         }
-        if format < self.format {
-            return Err(damaged(format!("format {format} is no longer supported")));
-        }
+
         Ok(body)
     }
 }
@@ -182,7 +190,10 @@ mod tests {
     #[test]
     fn a_newer_format_another_kind_and_an_endless_file_are_refused() {
         let newer = Kind { format: 3, ..HERD }.file(b"x");
-        assert!(matches!(HERD.body(&newer, "herd"), Err(FileError::Newer { found: 3, known: 2, .. })));
+        assert!(matches!(
+            HERD.body(&newer, "herd"),
+            Err(FileError::UnsupportedFormat { found: 3, known: 2, .. })
+        ));
         let other = Kind { name: "flock", ..HERD }.file(b"x");
         assert!(matches!(HERD.body(&other, "herd"), Err(FileError::Damaged { .. })));
         let endless = read(Path::new("/dev/zero"), HERD).unwrap_err().to_string();

@@ -510,9 +510,9 @@ pub enum EngineError {
         /// The operating system's error.
         source: std::io::Error,
     },
-    /// The store was written by a newer version of Skein. Nothing was changed.
-    #[error("{what} has format {found}; this release supports formats up to {supported}")]
-    NewerFormat {
+    /// The store's format is too old or too new. Nothing was changed.
+    #[error("{what} {}", skein_files::describe_format(*found, *supported))]
+    UnsupportedFormat {
         /// The file.
         what: String,
         /// The format found.
@@ -537,7 +537,7 @@ impl EngineError {
             EngineError::Full { .. } => true,
             EngineError::Io { source, .. } => source.kind() == std::io::ErrorKind::StorageFull,
             EngineError::Damaged { .. }
-            | EngineError::NewerFormat { .. }
+            | EngineError::UnsupportedFormat { .. }
             | EngineError::NotEmpty { .. }
             | EngineError::OutOfOrder { .. } => false,
         }

@@ -21,8 +21,8 @@ pub enum Exit {
     Damaged,
     /// Done, but some lines of the input were not imported.
     BadLines,
-    /// The command cannot use the directory: it is uninitialised, has different IDs, or is not a
-    /// Skein directory.
+    /// The command cannot use the directory: it is uninitialised, has other IDs or formats, or is
+    /// not a Skein directory.
     WrongDirectory,
     /// The table exists, but the requested row does not.
     RowNotFound,
@@ -42,7 +42,7 @@ Exit codes:
   4    the directory is in use by another process
   5    stored data is damaged
   6    import finished, but some lines were invalid or had duplicate keys
-  7    the directory is uninitialised, has different IDs, or is not a Skein directory
+  7    the directory is uninitialised, has other IDs or formats, or is not a Skein directory
   8    the row does not exist
   130  interrupted by SIGINT, or the output was closed
   143  terminated by a second SIGTERM, without waiting for requests in progress";

@@ -250,7 +250,7 @@ impl OpenError {
             | OpenError::Drives(_)
             | OpenError::DriveTable(_)
             | OpenError::Catalog(_)
-            | OpenError::Memory(_)
+            | OpenError::PeerState(_)
             | OpenError::Transport(_)
             | OpenError::Log(_)
             | OpenError::Rows(_)
@@ -262,7 +262,7 @@ impl OpenError {
 
 impl From<FileError> for OpenError {
     fn from(error: FileError) -> OpenError {
-        OpenError::Memory(error.to_string())
+        OpenError::PeerState(error)
     }
 }
 
@@ -297,8 +297,8 @@ pub enum OpenError {
         file: String,
     },
     /// The gossip state file or the rollback detection (marks) file could not be read or written.
-    #[error("{0}")]
-    Memory(String),
+    #[error(transparent)]
+    PeerState(FileError),
     /// The transport failed to start.
     #[error(transparent)]
     Transport(#[from] StartError),

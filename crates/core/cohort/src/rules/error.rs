@@ -286,9 +286,9 @@ impl From<DrivesError> for RequestError {
         let detail = with_cause(error.to_string(), &error);
         match error {
             error if error.is_full() => RequestError::Full { detail },
-            DrivesError::Engine(EngineError::Io { .. }) | DrivesError::Io { .. } => {
-                RequestError::DiskFailed { detail }
-            }
+            // An unsupported store is intact. If it counted as damaged, it would be rebuilt.
+            DrivesError::Engine(EngineError::Io { .. } | EngineError::UnsupportedFormat { .. })
+            | DrivesError::Io { .. } => RequestError::DiskFailed { detail },
             _ => RequestError::Damaged { detail },
         }
     }
@@ -312,7 +312,7 @@ impl From<RowsError> for RequestError {
             RowsError::Gone { oldest, .. } => RequestError::Gone { oldest },
             RowsError::Dropped { table } => RequestError::TableDropped { table },
             RowsError::Engine(engine) if engine.is_full() => RequestError::Full { detail },
-            RowsError::Engine(engine @ EngineError::Io { .. }) => {
+            RowsError::Engine(engine @ (EngineError::Io { .. } | EngineError::UnsupportedFormat { .. })) => {
                 RequestError::DiskFailed { detail: with_cause(detail, &engine) }
             }
             _ => RequestError::Damaged { detail },

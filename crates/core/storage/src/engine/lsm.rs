@@ -235,6 +235,15 @@ impl LsmEngine {
         check::before_open(dir)
     }
 
+    /// Checks only the format version of the store in `dir`, without modifying the directory.
+    ///
+    /// # Errors
+    ///
+    /// [`EngineError::UnsupportedFormat`], or another error if the version cannot be read.
+    pub fn check_format(dir: &Path) -> Result<(), EngineError> {
+        check::read_marker(dir).map(drop)
+    }
+
     /// Decodes the result of [`LsmShared::stored`].
     #[inline]
     fn decode(&self, keyspace: Keyspace, key: &[u8], stored: Bytes) -> Result<Option<Bytes>, EngineError> {

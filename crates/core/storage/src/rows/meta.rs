@@ -46,7 +46,7 @@ pub(super) fn load(view: &dyn View) -> Result<(MetaState, bool), RowsError> {
     if let Some((_, value)) = entries.iter().find(|(key, _)| key == FORMAT) {
         let found = u32::from_le_bytes(value[..].try_into().map_err(|_| damaged(FORMAT))?);
         if ROWS_FORMAT < found {
-            return Err(EngineError::NewerFormat {
+            return Err(EngineError::UnsupportedFormat {
                 what: "the store".to_owned(),
                 found,
                 supported: ROWS_FORMAT,

@@ -318,6 +318,33 @@ fn the_doctor_tells_when_files_of_two_directories_are_mixed_and_no_server_starts
 }
 
 #[test]
+fn an_older_or_a_newer_format_is_not_reported_as_damage() {
+    let root = tempfile::tempdir().unwrap();
+    let dir = stopped(root.path(), "db");
+    for file in ["skein.id", "catalog", "marks", "cohorts/0000000000000001/1/STORE"] {
+        let (path, original) = (dir.join(file), fs::read(dir.join(file)).unwrap());
+        let (header, body) = original.split_at(original.iter().position(|it| *it == b'\n').unwrap() + 1);
+        let words = Vec::from_iter(String::from_utf8(header.to_vec()).unwrap().leak().split(' '));
+        let current: u32 = words[1].parse().unwrap();
+        for (format, writer) in [(current - 1, "an earlier version"), (current + 1, "a later version")] {
+            let changed = skein_files::Kind { name: words[0], format, bytes_max: 0 }.file(body);
+            fs::write(&path, &changed).unwrap();
+            let log = fs::read(dir.join("log/log.control")).unwrap();
+            let refused = try_start(&["--solo"], &dir).err().unwrap_or_else(|| panic!("{file}: it serves"));
+            let text = format!("{refused:?}{}", said(&doctor(&dir))).to_lowercase();
+            assert_eq!(refused.status.code(), Some(NOT_OURS), "{file}: {text}");
+            assert!(text.contains(writer) && !text.contains("damaged"), "{file}: {text}");
+            assert_eq!(fs::read(&path).unwrap(), changed);
+            if file != "marks" {
+                assert!(fs::read(dir.join("log/log.control")).unwrap() == log, "{file}: the log was opened");
+            }
+        }
+        fs::write(&path, &original).unwrap();
+    }
+    assert_eq!(get(&Server::solo(&dir).http, "/table/1?key=db").status, 200);
+}
+
+#[test]
 fn a_flipped_bit_in_a_format_number_is_told_as_damage() {
     let root = tempfile::tempdir().unwrap();
     let original = stopped(root.path(), "db");
@@ -337,7 +364,7 @@ fn a_flipped_bit_in_a_format_number_is_told_as_damage() {
         fs::write(dir.join(file), &bytes).unwrap();
         let doctor = doctor(&dir);
         let text = said(&doctor);
-        assert!(!text.contains("release"), "{file}: {text}");
+        assert!(!text.contains("release") && !text.contains("version of Skein"), "{file}: {text}");
         // Damage must be reported even in the log's control file, although only one of its two
         // copies is needed.
         assert!(text.contains("damaged"), "{file}: {text}");

@@ -86,13 +86,13 @@ fn load_names(disk: &dyn Disk) -> BTreeMap<HostId, String> {
 }
 
 /// Loads arbitrary bytes as the file, and as the body of a file with a valid header line. No file
-/// may prevent startup, unless a newer release wrote it.
+/// may prevent startup, unless another release wrote it.
 pub(crate) fn fuzz(bytes: &[u8]) {
     let as_it_is = MemDisk::new();
     let written = as_it_is.create(NAME, bytes.len() as u64).and_then(|file| file.write_at(bytes, 0));
     assert!(written.is_ok());
     match Memory::load(&as_it_is) {
-        Ok(_) | Err(FileError::Newer { .. }) => {}
+        Ok(_) | Err(FileError::UnsupportedFormat { .. }) => {}
         Err(error) => panic!("a peer failed to start: {error}"),
     }
     let behind_a_line = MemDisk::new();

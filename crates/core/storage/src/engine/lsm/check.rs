@@ -59,7 +59,7 @@ pub(super) fn write_marker(dir: &Path) -> Result<(), EngineError> {
 }
 
 /// Returns whether the marker exists, which means that the store is complete.
-fn read_marker(dir: &Path) -> Result<bool, EngineError> {
+pub(super) fn read_marker(dir: &Path) -> Result<bool, EngineError> {
     let path = dir.join(MARKER);
     let found = skein_files::read(&path, MARKER_KIND).map_err(|e| file_error(&path, e))?;
     Ok(found.is_some())
@@ -71,8 +71,8 @@ fn file_error(path: &Path, error: FileError) -> EngineError {
     match error {
         FileError::Io { verb, source, .. } => io_error(verb, path, source),
         FileError::Damaged { detail, .. } => damaged(path, &detail),
-        FileError::Newer { found, known, .. } => {
-            EngineError::NewerFormat { what: shown(path), found, supported: known }
+        FileError::UnsupportedFormat { found, known, .. } => {
+            EngineError::UnsupportedFormat { what: shown(path), found, supported: known }
         }
     }
 }

@@ -170,7 +170,7 @@ fn a_newer_format_is_refused_with_both_versions() {
     let newer = skein_files::Kind { name: "skein-store", format: 7, bytes_max: 0 };
     skein_files::replace(&dir.path().join("STORE"), newer, b"").unwrap();
     let refused = LsmEngine::open(dir.path(), quiet()).map(|_| ()).unwrap_err();
-    assert!(matches!(refused, EngineError::NewerFormat { found: 7, supported: 2, .. }), "{refused:?}");
+    assert!(matches!(refused, EngineError::UnsupportedFormat { found: 7, supported: 2, .. }), "{refused:?}");
 }
 
 #[test]

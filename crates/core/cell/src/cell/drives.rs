@@ -16,11 +16,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Component, Path};
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::time::Instant;
 
 /// The maximum number of drives per peer.
 const DRIVES_MAX: usize = 64;
 /// The timeout for measuring a drive's stores when listing drives.
 const MEASURED_WITHIN: Duration = Duration::from_secs(1);
+/// The timeout for truncating a cohort's log during a restore.
+const PURGED_WITHIN: Duration = Duration::from_secs(30);
 
 /// A validated change to the drives.
 #[derive(Default)]
@@ -44,10 +47,20 @@ impl Admin {
         let mut stores = Vec::new();
         for group in self.peer.catalog_state().cohorts.iter().map(|facts| facts.group) {
             let cohort = self.peer.groups.get(group).ok_or("a cohort did not start")?;
-            cohort.checkpoint().await.map_err(|error| error.to_string())?;
-            // The log must have been truncated. Otherwise, a replica that joins later would replay
-            // the log instead of receiving a snapshot of the rows.
-            self.peer.log.group(group.0).state().purged.ok_or("the log of a cohort was not purged")?;
+            // The log must be truncated. Otherwise, a replica that joins later would replay the log
+            // instead of receiving a snapshot of the rows. A checkpoint skips the truncation if it
+            // coincides with the application of an entry.
+            let deadline = Instant::now() + PURGED_WITHIN;
+            loop {
+                cohort.checkpoint().await.map_err(|error| error.to_string())?;
+                if self.peer.log.group(group.0).state().purged.is_some() {
+                    break;
+                }
+                if deadline <= Instant::now() {
+                    return Err("the log of a cohort was not purged".to_owned());
+                }
+                tokio::time::sleep(Duration::from_millis(20)).await;
+            }
             stores.push((group, cohort.rows()));
         }
         Ok(stores)

@@ -96,6 +96,9 @@ pub enum Command {
     /// Mark a host's data as lost, so that it can return with an empty directory
     #[command(after_help = peers::FORGET_HELP)]
     Forget(ForgetArgs),
+    /// Complete a rolling upgrade, after all peers have restarted with the new release
+    #[command(after_help = "Example:\n  skein status\n  skein upgrade finalize")]
+    Upgrade(skein_cli::upgrade::UpgradeArgs),
     /// Make a cell available again after a majority of replicas is lost; may lose writes
     #[command(after_help = peers::RECOVER_HELP)]
     Recover(RecoverArgs),
@@ -236,7 +239,7 @@ mod tests {
             atlas apply, atlas cancel, atlas watch, cert ca, cert peer, completions, console, \
             demo-sweeper, drain, drive attach, drive drain, drive recover, export, forget, group apply, \
             group failover, group remove, group switchover, man, rejoin, schema apply, schema show, serve, \
-            tickets";
+            tickets, upgrade finalize";
         fn collect(command: &clap::Command, path: &str, found: &mut Vec<String>) {
             if !command.has_subcommands() && command.get_arguments().all(|it| it.get_long() != Some("json")) {
                 found.push(path.trim().to_owned());

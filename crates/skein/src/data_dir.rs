@@ -13,9 +13,11 @@
 //! not allow another process to take over. It also [checks](Lock::check) every second that none of
 //! them has been replaced.
 
+use skein_catalog::file;
+use skein_catalog::file::version::DirectoryVersion;
 use skein_files::{FileError, Kind};
 use skein_model::number::parse_u64;
-use skein_model::{CellId, HostId, StoreId};
+use skein_model::{CellId, CellVersion, HostId, StoreId};
 use skein_storage::disk::{HeldDir, RealDisk};
 use skein_storage::drives::{IDENTITY_FILE, RealDrives};
 use skein_storage::engine::{EngineError, LsmEngine};
@@ -318,6 +320,7 @@ pub fn begin_restore(dir: &Path, ids: Option<(HostId, CellId)>) -> Result<Identi
             "catalog.learned",
             "catalog.founding",
             "marks",
+            "version",
             "drives",
             skein_backup::CHECKPOINT_FILE,
         ];
@@ -369,13 +372,17 @@ pub fn read_identity(dir: &Path) -> Result<Identity, DataDirError> {
     decode(&body).map_err(|detail| FileError::Damaged { file: path.display().to_string(), detail }.into())
 }
 
-/// Rejects a catalog or a store in another format. Opening the cell would detect that too, but only
+/// Rejects a directory that needs another release. Opening the cell would detect that too, but only
 /// after it has recovered the log. Other errors are left for it to report.
 pub fn check_formats(dir: &Path) -> Result<(), DataDirError> {
-    use skein_catalog::file;
     let Ok(disk) = RealDisk::open(dir) else { return Ok(()) };
-    for name in [file::REPLICA, file::LEARNED] {
-        if let Err(error @ FileError::UnsupportedFormat { .. }) = file::read(&disk, name) {
+    let supported = CellVersion::supported();
+    let catalogs =
+        [file::REPLICA, file::LEARNED].map(|name| file::read_supported(&disk, name, supported).err());
+    for error in
+        DirectoryVersion::read(&disk, supported).err().into_iter().chain(catalogs.into_iter().flatten())
+    {
+        if matches!(error, FileError::UnsupportedFormat { .. } | FileError::NeedsRelease { .. }) {
             return Err(error.into());
         }
     }

@@ -9,13 +9,14 @@ use crate::args::DoctorArgs;
 use crate::data_dir::{self, DataDirError, Lock};
 use crate::serve::{engine_exit, log_exit};
 use crate::{drive, init};
+use skein_catalog::file::version::DirectoryVersion;
 use skein_catalog::file::{self, FileError};
 use skein_cell::DriveTable;
 use skein_cli::error::{CliError, Exit};
 use skein_cli::output;
 use skein_cli::units::Bytes;
 use skein_cohort::rows_rest_on;
-use skein_model::{HostId, RaftGroupId, StoreId};
+use skein_model::{CellVersion, HostId, RaftGroupId, StoreId};
 use skein_raft::{RestsOn, place_rests_on};
 use skein_storage::disk::{Disk as _, RealDisk};
 use skein_storage::drives::RealDrives;
@@ -81,6 +82,7 @@ pub fn run(args: &DoctorArgs) -> Result<Exit, CliError> {
             ))
         }
     };
+    data_dir::check_formats(dir).map_err(|e| trouble(&e))?;
     let _lock = Lock::take(dir).map_err(|e| trouble(&e))?;
 
     let table = RealDisk::open(dir).map_or(Ok(None), |files| DriveTable::read(&files));
@@ -89,6 +91,11 @@ pub fn run(args: &DoctorArgs) -> Result<Exit, CliError> {
     let catalog = check_catalog(dir, spans.unwrap_or_default());
     let mut exit = Exit::Done;
     let mut parts = vec![("identity", identity), ("catalog", catalog), ("log", log), ("store", store)];
+    if let Ok(Err(e)) = RealDisk::open(dir).map(|it| DirectoryVersion::read(&it, CellVersion::supported())) {
+        let mut finding = Finding::failed(&e, file_exit(&e));
+        finding.notes.push("to recreate the file, delete it and start the release that ran last".to_owned());
+        parts.push(("version", finding));
+    }
     if let Err(e) = &table {
         let mut finding = Finding::failed(e, file_exit(e));
         finding

@@ -56,9 +56,19 @@ pub fn trouble(what: String, dir: &Path, error: &DataDirError) -> CliError {
             "omit --host, --cell and --join to use the directory as it is, or choose another one".to_owned(),
         ),
         DataDirError::InUse { holder, .. } => (Exit::InUse, holder.advice()),
-        DataDirError::File(FileError::UnsupportedFormat { .. }) => {
-            (Exit::WrongDirectory, "use the version of Skein that wrote the directory".to_owned())
+        DataDirError::File(FileError::NeedsRelease { required, .. }) => {
+            (Exit::WrongDirectory, format!("use Skein {required} or later; nothing was changed"))
         }
+        DataDirError::File(FileError::UnsupportedFormat { found, known, .. }) if found < known => (
+            Exit::WrongDirectory,
+            "use the development build that wrote it (before 0.9.0), and move the rows with `skein export` \
+             and `skein import`; nothing was changed"
+                .to_owned(),
+        ),
+        DataDirError::File(FileError::UnsupportedFormat { .. }) => (
+            Exit::WrongDirectory,
+            "use the release that wrote it, or a later one; nothing was changed".to_owned(),
+        ),
         DataDirError::File(FileError::Damaged { .. }) => (
             Exit::Damaged,
             "restore the file from a backup; it contains only the directory's IDs and creation date"

@@ -41,7 +41,7 @@ use std::pin::Pin;
 use std::process::ExitCode;
 use tokio::runtime::{Builder, Runtime};
 
-/// The release and, where known, the commit that it was built from: `0.1.0 (5a0dc84)`.
+/// The release and, where known, the commit that it was built from: `0.9.0 (5a0dc84)`.
 const VERSION: &str = env!("SKEIN_VERSION");
 
 fn main() -> ExitCode {
@@ -104,6 +104,7 @@ fn main() -> ExitCode {
         Command::Drain(args) => run(Box::pin(peers::drain(args))),
         Command::Drive(args) => run(Box::pin(drive::run(args))),
         Command::Rejoin(args) => run(Box::pin(peers::rejoin(args))),
+        Command::Upgrade(args) => run(Box::pin(skein_cli::upgrade::run(args))),
         Command::Forget(args) => run(Box::pin(peers::forget(args))),
         Command::Recover(args) => run(Box::pin(recover::run(args))),
         Command::User(args) => run(Box::pin(users::run(args))),

@@ -675,7 +675,10 @@ fn cannot_open(dir: &Path, error: &OpenError) -> CliError {
         OpenError::Log(e) => log_exit(e),
         OpenError::Drives(DrivesError::Engine(e)) | OpenError::Rows(RowsError::Engine(e)) => engine_exit(e),
         error if error.is_damage() => Exit::Damaged,
-        OpenError::Catalog(OpenCatalogError::File(FileError::UnsupportedFormat { .. }))
+        OpenError::Catalog(OpenCatalogError::File(
+            FileError::UnsupportedFormat { .. } | FileError::NeedsRelease { .. },
+        ))
+        | OpenError::Cohort(skein_cell::RequestError::UnsupportedFormat { .. })
         | OpenError::DriveTable(FileError::UnsupportedFormat { .. })
         | OpenError::PeerState(FileError::UnsupportedFormat { .. }) => Exit::WrongDirectory,
         OpenError::NotSolo { .. } | OpenError::Transport(StartError::Tls(_)) => Exit::Config,

@@ -8,6 +8,7 @@ mod plan;
 mod reshard;
 mod schedule;
 mod spread;
+mod upgrade;
 mod verdict;
 
 pub use balance::{Balanced, MoveLimit, balance};
@@ -16,6 +17,7 @@ pub use plan::{leaders_after, needs_consent, plan};
 pub use reshard::progress;
 pub use schedule::{BalanceRun, BalanceSchedule, Balancing};
 pub use spread::{Over, Proposal, SpreadRequest, propose};
+pub use upgrade::upgrade_progress;
 pub use verdict::{
     CellProblem, Diagnosis, VoterSet, are_voters_changing, diagnose, explain, voter_sets, working_peers,
 };

@@ -6,7 +6,7 @@
 
 use crate::alerts::Alert;
 use serde::{Deserialize, Serialize};
-use skein_model::{CellId, Cohort, HostId, RaftGroupId, StoreId, TxClock};
+use skein_model::{CellId, CellVersion, Cohort, HostId, RaftGroupId, StoreId, TxClock};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The whole cell, as one peer sees it.
@@ -33,6 +33,15 @@ pub struct CellStatus {
     pub cohorts_next: Option<u32>,
     /// The status of the catalog's Raft group.
     pub catalog: CatalogStatus,
+}
+
+/// The response to `POST /admin/upgrade/finalize`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Finalization {
+    /// The cell version before the request.
+    pub from: CellVersion,
+    /// The cell version once finalisation completes. It equals `from` if there is nothing to do.
+    pub to: CellVersion,
 }
 
 /// An alert, and the peer that reported it.
@@ -104,6 +113,8 @@ pub struct PeerStatus {
     pub http_addr: Option<String>,
     /// The release that the peer is running.
     pub build: Option<String>,
+    /// The newest cell version that the peer supports.
+    pub supported_version: Option<CellVersion>,
     /// Whether the peer is draining: it transfers leadership away and does not accept it again.
     pub draining: bool,
     /// Whether the peer leads a cohort only when no other peer can.
@@ -274,6 +285,10 @@ pub struct MoveStatus {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct CatalogStatus {
+    /// The cell version, which determines the formats in use; `None` before the bootstrap.
+    pub cell_version: Option<CellVersion>,
+    /// The cell version that is being finalised, if any.
+    pub finalizing: Option<CellVersion>,
     /// The newest catalog version known to this peer; 0 until the cell is bootstrapped.
     pub version: u64,
     /// The schema version.

@@ -11,11 +11,11 @@ use crate::state::BootstrapId;
 use serde::{Deserialize, Serialize};
 use skein_model::access::{AccessRefusal, NewToken, TokenId};
 use skein_model::limits::{ATLAS_BYTES_MAX, CONTENT_TYPE_BYTES_MAX, SCHEMA_BYTES_MAX};
-use skein_model::{Cohort, HostId, PeerKey, RaftGroupId, StoreId, TxClock, Value};
+use skein_model::{CellVersion, Cohort, HostId, PeerKey, RaftGroupId, StoreId, TxClock, Value};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The log entry format version that this build reads and writes.
-pub const REQUEST_VERSION: u8 = 4;
+pub const REQUEST_VERSION: u8 = 5;
 /// The maximum key length in the user key-value store, in UTF-8 bytes.
 pub const KEY_BYTES_MAX: usize = 512;
 /// The maximum value size in the user key-value store, in bytes.
@@ -62,14 +62,6 @@ pub struct Requester {
 pub enum Command {
     /// Bootstraps the cell. This is the first command of every catalog, and is rejected afterwards.
     Bootstrap(Bootstrap),
-    /// Sets the cohorts' target hosts. The command is rejected if it would change the number of
-    /// cohorts. Logs may still contain this command, but peers no longer send it.
-    PutAtlas {
-        /// The cohorts. Only their target hosts are used.
-        targets: Vec<Cohort>,
-        /// The expected atlas version.
-        if_version: Option<u64>,
-    },
     /// Replaces the schema. If `if_version` is set, it must match the current schema version.
     PutSchema {
         /// The full schema text.
@@ -164,6 +156,15 @@ pub enum Command {
     /// Gives a new cohort of a resharding another Raft group, because an initial member cannot vote
     /// in this one. Has no effect once rows may be moving.
     ReplaceGroup(RaftGroupId),
+    /// Begins to finalise an upgrade. Has no effect if this version is already required.
+    RequireVersion(CellVersion),
+    /// Completes the finalisation. Has no effect unless this version is being finalised.
+    ActivateVersion {
+        /// The new cell version.
+        version: CellVersion,
+        /// The directories that require the version. They must include those of all members.
+        confirmed: BTreeSet<StoreId>,
+    },
 }
 
 /// The catalog's record of a forced recovery.
@@ -221,6 +222,8 @@ pub enum AccessChange {
 /// The initial content of a catalog.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Bootstrap {
+    /// The newest version that all initial members support.
+    pub cell_version: CellVersion,
     /// The ID of the bootstrap.
     pub bootstrap_id: BootstrapId,
     /// The initial cohorts, including their states.
@@ -362,16 +365,11 @@ pub enum Refusal {
         /// The unknown hosts.
         hosts: BTreeSet<HostId>,
     },
-    /// [`Command::PutAtlas`] would change the number of cohorts.
-    #[error(
-        "the atlas has {current} cohorts, but {submitted} were submitted; this peer runs an older \
-         release that cannot change the number of cohorts, so send the request to another peer"
-    )]
-    CohortCount {
-        /// The current number of cohorts.
-        current: usize,
-        /// The number of cohorts in the submitted atlas.
-        submitted: usize,
+    /// An upgrade cannot be finalised, because a member is not known to run the new release.
+    #[error("{detail}")]
+    NotUpgraded {
+        /// The reason and the remedy.
+        detail: String,
     },
     /// The schema's text has errors.
     #[error("{detail}")]
@@ -587,3 +585,6 @@ impl Request {
         }
     }
 }
+
+#[cfg(test)]
+skein_testkit::golden_layout!(golden_catalog_entries, REQUEST_VERSION, Request);

@@ -11,6 +11,7 @@ mod geo;
 pub mod keys;
 mod recent;
 mod reshard;
+mod upgrade;
 
 use crate::command::{
     AccessChange, Bootstrap, Command, Outcome, RecoveryRecord, Refusal, Request, Step, StepFrom, Subject,
@@ -20,10 +21,11 @@ use crate::content::keys::Keys;
 use crate::content::recent::Recent;
 use crate::state::peer_keys::PeerKeys;
 use crate::state::table_ids::TableIds;
+use crate::state::upgrade::VersionRecord;
 use crate::state::{CatalogState, CohortFacts, decide, kept_by};
 use serde::{Deserialize, Serialize};
 use skein_model::access::{AccessRefusal, with_user};
-use skein_model::{Atlas, Cohort, HostId, PeerKey, RaftGroupId, Schema, StoreId, TxClock};
+use skein_model::{Atlas, CellVersion, Cohort, HostId, PeerKey, RaftGroupId, Schema, StoreId, TxClock};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
@@ -76,6 +78,17 @@ impl Content {
         Ok(outcome)
     }
 
+    /// The cell version that applying the command would activate, if any.
+    pub(crate) fn activated_by(&self, command: &Command) -> Option<CellVersion> {
+        match command {
+            Command::Bootstrap(bootstrap) if !self.state.is_bootstrapped() => Some(bootstrap.cell_version),
+            Command::ActivateVersion { version, confirmed } => {
+                upgrade::activate(&self.state, *version, confirmed).ok()?.map(|_| *version)
+            }
+            _ => None,
+        }
+    }
+
     fn execute(&mut self, index: u64, command: &Command) -> Result<(u64, bool), Refusal> {
         if !matches!(command, Command::Bootstrap(_)) && !self.state.is_bootstrapped() {
             return Err(Refusal::NotBootstrapped);
@@ -94,7 +107,10 @@ impl Content {
             Command::Apps(change) => apps::change(&self.state, change)?,
             Command::DeleteKey { key, expect } => return self.keys.delete(key, *expect),
             Command::Bootstrap(bootstrap) => Some(first_state(&self.state, index, bootstrap)?),
-            Command::PutAtlas { targets, if_version } => put_atlas(&self.state, index, targets, *if_version)?,
+            Command::RequireVersion(version) => upgrade::require(&self.state, *version),
+            Command::ActivateVersion { version, confirmed } => {
+                upgrade::activate(&self.state, *version, confirmed)?
+            }
             Command::PutCohorts { targets, if_version } => {
                 let same = targets.len() == self.state.atlas.cohorts.len();
                 match same && self.state.resharding.is_none() {
@@ -127,7 +143,7 @@ impl Content {
             self.state = Arc::new(state);
         }
         let version = match command {
-            Command::PutAtlas { .. } | Command::PutCohorts { .. } => self.state.atlas.version,
+            Command::PutCohorts { .. } => self.state.atlas.version,
             Command::PutSchema { .. } => self.state.schema_version,
             Command::ChangeAccess { .. } => self.state.access.list_version(),
             _ => self.state.version,
@@ -149,6 +165,7 @@ fn first_state(before: &CatalogState, index: u64, bootstrap: &Bootstrap) -> Resu
     }
     check_stores(bootstrap)?;
     let mut state = CatalogState {
+        cell_version: VersionRecord::at(bootstrap.cell_version),
         bootstrap_id: Some(bootstrap.bootstrap_id),
         version: index,
         atlas: Arc::new(Atlas {
@@ -248,10 +265,6 @@ fn put_atlas(
 ) -> Result<Option<CatalogState>, Refusal> {
     check_version(Subject::Atlas, before.atlas.version, if_version)?;
     check_cohorts(targets)?;
-    if targets.len() != before.atlas.cohorts.len() || before.resharding.is_some() {
-        let (current, submitted) = (before.atlas.cohorts.len(), targets.len());
-        return Err(Refusal::CohortCount { current, submitted });
-    }
     // A forgotten host may remain in the cohorts that already include it, but must not be added to
     // any other cohort.
     let new = |position: usize, host: &HostId| !before.atlas.cohorts[position].hosts().any(|h| h == *host);

@@ -5,9 +5,13 @@
 //! | body: Saved, in postcard's encoding |
 //! ```
 
+pub mod version;
+
 use crate::command::Bootstrap;
 use crate::content::Content;
 use serde::{Deserialize, Serialize};
+use skein_model::CellVersion;
+use skein_model::version::next;
 use skein_storage::disk::Disk;
 use skein_storage::small_file::{self, Kind};
 use std::io;
@@ -16,7 +20,7 @@ use std::sync::Arc;
 pub use skein_storage::small_file::FileError;
 
 /// The format that this build writes and reads.
-pub const CATALOG_FORMAT: u32 = 17;
+pub const CATALOG_FORMAT: u32 = 18;
 /// The maximum file size accepted. The largest allowed atlas, schema, membership and keys together
 /// use less than half of this.
 pub const FILE_BYTES_MAX: u64 = 64 << 20;
@@ -29,6 +33,8 @@ pub const LEARNED: &str = "catalog.learned";
 pub const INTENT: &str = "catalog.founding";
 
 const KIND: Kind = Kind { name: "skein-catalog", format: CATALOG_FORMAT, bytes_max: FILE_BYTES_MAX };
+/// The file in the [next] release.
+const NEXT_KIND: Kind = Kind { format: CATALOG_FORMAT + 1, ..KIND };
 
 /// The content of a file, and its position in the log of the catalog's group.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -44,8 +50,22 @@ pub struct Saved {
 
 /// Reads a catalog file, or returns `None` if it does not exist. Performs blocking I/O.
 pub fn read(disk: &dyn Disk, name: &str) -> Result<Option<Saved>, FileError> {
-    let body = small_file::read(disk, name, KIND)?;
+    let body = match small_file::read(disk, name, KIND) {
+        Err(FileError::UnsupportedFormat { .. }) if next::is(CellVersion::supported()) => {
+            small_file::read(disk, name, NEXT_KIND)?
+        }
+        read => read?,
+    };
     body.map(|body| decode(&body, &disk.describe(name))).transpose()
+}
+
+/// Like [`read`], but rejects the catalog of a cell whose version is later than `supported`. This
+/// protects a directory that has lost its `version` file.
+pub fn read_supported(disk: &dyn Disk, name: &str, supported: CellVersion) -> Result<Saved, FileError> {
+    let saved = read(disk, name)?.unwrap_or_default();
+    let required = saved.content.state.cell_version.active;
+    version::DirectoryVersion { required, writer: format!("{required} or later") }.check(supported)?;
+    Ok(saved)
 }
 
 /// Decodes a catalog file, returning an error for malformed input. `file` is the name used in error
@@ -56,7 +76,8 @@ pub fn parse(bytes: &[u8], file: &str) -> Result<Saved, FileError> {
 
 /// Replaces a file durably. On error, the old file is left in place. Performs blocking I/O.
 pub fn write(disk: &dyn Disk, name: &str, saved: &Saved) -> Result<(), FileError> {
-    small_file::replace(disk, name, KIND, &encode(saved))
+    let kind = if next::is(saved.content.state.cell_version.active) { NEXT_KIND } else { KIND };
+    small_file::replace(disk, name, kind, &encode(saved))
 }
 
 /// Whether any catalog file exists. A peer that stores rows always has one, unless its files were
@@ -112,6 +133,9 @@ pub fn with_body(body: &[u8]) -> Vec<u8> {
 pub(crate) fn learned(state: &Arc<crate::CatalogState>) -> Saved {
     Saved { place: None, position: 0, content: Content::of_state(state.clone()) }
 }
+
+#[cfg(test)]
+skein_testkit::golden_layout!(golden_catalog_files, CATALOG_FORMAT, Saved, Bootstrap);
 
 #[cfg(test)]
 mod tests;

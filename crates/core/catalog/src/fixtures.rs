@@ -16,6 +16,7 @@ pub(crate) fn settled(hosts: &[u64]) -> Cohort {
 
 pub(crate) fn bootstrap(cohorts: &[&[u64]]) -> Bootstrap {
     Bootstrap {
+        cell_version: Default::default(),
         bootstrap_id: BootstrapId(7),
         cohorts: cohorts.iter().map(|hosts| settled(hosts)).collect(),
         atlas_version: 1,

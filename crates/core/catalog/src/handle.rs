@@ -5,6 +5,7 @@ mod bootstrap;
 mod driver;
 mod leader;
 pub(crate) mod store;
+mod upgrade;
 
 use crate::command::{Command, Outcome, Request, Requester, barred};
 use crate::errors::{CatalogError, OpenCatalogError};
@@ -20,7 +21,9 @@ use futures_util::future::BoxFuture;
 use futures_util::stream::BoxStream;
 use serde::{Deserialize, Serialize};
 use skein_cohort::{RequestError, record_replica, remove_replica};
-use skein_model::{HostId, PeerKey, RaftGroupId, ReplicaId, StoreId, locked, read_locked, write_locked};
+use skein_model::{
+    HostId, PeerKey, RaftGroupId, ReplicaId, StoreId, VersionGate, locked, read_locked, write_locked,
+};
 use skein_raft::{Failure, Group, GroupError, GroupOptions, PeerError, ReplicaAddr, Role};
 use skein_storage::disk::Disk;
 use skein_storage::drives::Drives;
@@ -51,6 +54,8 @@ pub struct CatalogOptions {
     pub link: Arc<dyn CatalogLink>,
     /// The source of randomness for request IDs, bootstrap IDs and delays.
     pub random: RandomSource,
+    /// The gate at which the catalog activates cell versions.
+    pub versions: VersionGate,
 }
 
 /// A handle to this peer's catalog. Clones refer to the same catalog.
@@ -164,11 +169,13 @@ impl Catalog {
     /// [`Catalog::state`].
     pub fn open(options: CatalogOptions) -> BoxFuture<'static, Result<Catalog, OpenCatalogError>> {
         Box::pin(async move {
-            let files = options.files.clone();
+            let (files, supported) = (options.files.clone(), options.versions.supported());
+            let versions = options.versions;
             let read = move || -> Result<_, file::FileError> {
-                let saved = file::read(&*files, REPLICA)?.unwrap_or_default();
+                let known = Known::open(files.clone(), versions)?;
+                let saved = file::read_supported(&*files, REPLICA, supported)?;
                 let intent = file::read_intent(&*files)?;
-                Ok((saved, intent, Known::open(files)?))
+                Ok((saved, intent, known))
             };
             let read = skein_storage::blocking(read).await.map_err(|unfinished| file::FileError::Io {
                 verb: "read",
@@ -178,7 +185,7 @@ impl Catalog {
             let (saved, intent, known) = read?;
             let me = options.group.me;
             known.learn(saved.content.state.clone()).await?;
-            let machine = Arc::new(CatalogMachine::new(options.files.clone(), saved));
+            let machine = Arc::new(CatalogMachine::new(options.files.clone(), saved, supported));
             let (log, options_of_group) = (options.log, options.group);
             let opened = Group::open(log.clone(), machine.clone(), options_of_group.clone()).await;
             let group = match opened {
@@ -556,3 +563,6 @@ impl Inner {
         u128::from((self.random)()) << 64 | u128::from((self.random)())
     }
 }
+
+#[cfg(test)]
+skein_testkit::golden_layout!(golden_catalog_summary, skein_model::CellVersion::CURRENT, Summary);

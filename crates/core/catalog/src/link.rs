@@ -1,25 +1,26 @@
 //! The catalog messages exchanged between peers, and the transport trait used to send them.
 //!
 //! ```text
-//! | version u8 = 4 | CatalogCall or CatalogReply, in postcard's encoding |
+//! | version u8 | CatalogCall or CatalogReply, in postcard's encoding |
 //! ```
 
 use crate::command::{Outcome, Refusal, Request, Requester};
 use crate::content::audit::AuditRecord;
 use crate::content::keys::KeyEntry;
+use crate::state::upgrade::PeerVersion;
 use crate::state::{BootstrapId, CatalogState};
 use crate::supervisor::Report;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use serde::{Deserialize, Serialize};
-use skein_model::{Cohort, HostId, StoreId};
+use skein_model::{CellVersion, Cohort, HostId, StoreId};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
 /// The message format version that this build uses.
-const VERSION: u8 = 7;
+const VERSION: u8 = 8;
 /// The maximum message size, which accommodates the largest state, listing or request.
 pub const MESSAGE_BYTES_MAX: usize = 32 << 20;
 /// The maximum number of keys returned by one list request.
@@ -141,6 +142,8 @@ pub(crate) enum CatalogCall {
     },
     /// Requests the audit trail.
     Audit,
+    /// Asks which cell versions the host supports and requires.
+    Version,
 }
 
 /// The reply to a [`CatalogCall`].
@@ -152,6 +155,8 @@ pub(crate) enum CatalogReply {
         store: StoreId,
         /// The bootstrap ID known to the responding host.
         bootstrap_id: Option<BootstrapId>,
+        /// The newest cell version that the responding host supports.
+        supported: CellVersion,
         /// The founder that holds the promise.
         to: HostId,
     },
@@ -177,6 +182,8 @@ pub(crate) enum CatalogReply {
     Unknown(String),
     /// The reply to [`CatalogCall::Audit`]: the changes, oldest first.
     Audit(Vec<AuditRecord>),
+    /// The reply to [`CatalogCall::Version`].
+    Version(PeerVersion),
 }
 
 /// The bytes are not a valid message.
@@ -221,6 +228,9 @@ pub fn fuzz(bytes: &[u8]) {
 }
 
 #[cfg(test)]
+skein_testkit::golden_layout!(golden_catalog_messages, VERSION, CatalogCall, CatalogReply);
+
+#[cfg(test)]
 mod tests {
     use super::*;
     use crate::content::tests::any_command;
@@ -251,7 +261,12 @@ mod tests {
             CatalogReply::Changed(Err(refusal)),
             CatalogReply::State(Some(Arc::default())),
             CatalogReply::Elsewhere { leader: Some(HostId(2)) },
-            CatalogReply::Promised { store: StoreId(1), bootstrap_id: Some(BootstrapId(2)), to: HostId(3) },
+            CatalogReply::Promised {
+                store: StoreId(1),
+                bootstrap_id: Some(BootstrapId(2)),
+                to: HostId(3),
+                supported: CellVersion::FIRST,
+            },
         ];
         for reply in replies {
             assert_eq!(decode::<CatalogReply>(&encode(&reply)).unwrap(), reply);

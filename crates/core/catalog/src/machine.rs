@@ -6,7 +6,7 @@ use crate::content::Content;
 use crate::file::{self, FILE_BYTES_MAX, FileError, REPLICA, Saved};
 use crate::state::CatalogState;
 use bytes::{Bytes, BytesMut};
-use skein_model::locked;
+use skein_model::{CellVersion, locked};
 use skein_raft::{Chunk, CommittedEntry, Machine, MachineError, Staging, View};
 use skein_storage::disk::Disk;
 use std::collections::VecDeque;
@@ -24,6 +24,8 @@ pub(crate) type Applied = Result<Outcome, Refusal>;
 /// The content of this peer's replica and its position in the log.
 pub struct CatalogMachine {
     disk: Arc<dyn Disk>,
+    /// The newest cell version that this process supports.
+    supported: CellVersion,
     now: Mutex<Now>,
     durable: AtomicU64,
     /// Held while the file is written, so that older content never replaces newer content.
@@ -41,14 +43,24 @@ struct Now {
 
 impl CatalogMachine {
     /// Creates a machine with the content of the replica's file.
-    pub(crate) fn new(disk: Arc<dyn Disk>, saved: Saved) -> CatalogMachine {
+    pub(crate) fn new(disk: Arc<dyn Disk>, saved: Saved, supported: CellVersion) -> CatalogMachine {
         CatalogMachine {
             disk,
+            supported,
             durable: AtomicU64::new(saved.position),
             writing: Arc::default(),
             state: watch::Sender::new(saved.content.state.clone()),
             position: watch::Sender::new(saved.position),
             now: Mutex::new(Now { saved, results: VecDeque::new() }),
+        }
+    }
+
+    fn check_version(&self, version: CellVersion) -> Result<(), MachineError> {
+        match version <= self.supported {
+            true => Ok(()),
+            false => {
+                Err(MachineError::UnsupportedFormat(format!("the cell requires Skein {version} or later")))
+            }
         }
     }
 
@@ -121,8 +133,9 @@ fn machine_error(error: FileError) -> MachineError {
     match error {
         error if error.is_full() => MachineError::Full(error.to_string()),
         FileError::Io { .. } => MachineError::Failed(error.to_string()),
-        FileError::Damaged { .. } | FileError::UnsupportedFormat { .. } => {
-            MachineError::Damaged(error.to_string())
+        FileError::Damaged { .. } => MachineError::Damaged(error.to_string()),
+        FileError::UnsupportedFormat { .. } | FileError::NeedsRelease { .. } => {
+            MachineError::UnsupportedFormat(error.to_string())
         }
     }
 }
@@ -142,14 +155,17 @@ impl Machine for CatalogMachine {
             Some(command) => Some(Request::decode(command).map_err(|fault| match fault {
                 // Stop the replica. If it skipped an entry that it cannot decode, it would
                 // permanently diverge from the other replicas.
-                RequestFault::OtherVersion { .. } | RequestFault::Malformed(_) => {
-                    MachineError::Damaged(fault.to_string())
-                }
+                RequestFault::OtherVersion { .. } => MachineError::UnsupportedFormat(fault.to_string()),
+                RequestFault::Malformed(_) => MachineError::Damaged(fault.to_string()),
             })?),
             None => None,
         };
         let state = {
             let mut now = self.now();
+            if let Some(version) = request.as_ref().and_then(|it| now.saved.content.activated_by(&it.command))
+            {
+                self.check_version(version)?;
+            }
             if let Some(request) = request {
                 let result = now.saved.content.apply(entry.index, &request);
                 now.results.push_back((entry.index, result));
@@ -192,6 +208,10 @@ impl Machine for CatalogMachine {
     }
 
     async fn promote(&self, staged: CatalogStaging, place: Bytes) -> Result<(), MachineError> {
+        // In every release, a snapshot starts with its place, its position and the cell version.
+        if let Ok((_, _, version)) = postcard::from_bytes::<(Option<&[u8]>, u64, _)>(&staged.bytes) {
+            self.check_version(version)?;
+        }
         let mut saved: Saved = postcard::from_bytes(&staged.bytes)
             .map_err(|error| MachineError::Refused(format!("catalog snapshot: {error}")))?;
         let sound = saved.content.state.check();

@@ -36,6 +36,8 @@ impl ForcedCatalog {
         let own = &saved.content.state;
         let mut state =
             CatalogState::clone(if continues && own.version < newest.version { &newest } else { own });
+        // Cohorts may already use the formats that the discarded history activated.
+        state.cell_version = state.cell_version.max(newest.cell_version);
         // Do not reuse group or table IDs allocated in the discarded history, because stores and
         // rows may still exist under those IDs.
         state.next_group = state.next_group.max(newest.next_group);

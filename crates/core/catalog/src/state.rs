@@ -4,6 +4,7 @@ pub mod peer_keys;
 pub mod resharding;
 pub mod table_ids;
 pub mod table_names;
+pub mod upgrade;
 
 use crate::backups::BackupState;
 use crate::geo::state::{Admission, GeoState};
@@ -12,6 +13,7 @@ use crate::state::peer_keys::PeerKeys;
 use crate::state::resharding::Resharding;
 use crate::state::table_ids::TableIds;
 use crate::state::table_names::TableNames;
+use crate::state::upgrade::VersionRecord;
 use serde::{Deserialize, Serialize};
 use skein_model::access::AccessState;
 use skein_model::apps::AppState;
@@ -79,6 +81,8 @@ pub struct KnownGroup<'a> {
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "Body", into = "Body")]
 pub struct CatalogState {
+    /// The formats that the cell uses.
+    pub cell_version: VersionRecord,
     /// The cell's bootstrap ID. `None` until the cell is bootstrapped.
     pub bootstrap_id: Option<BootstrapId>,
     /// The log index of the last change; 0 before the bootstrap.
@@ -133,6 +137,7 @@ pub struct CatalogState {
 impl Default for CatalogState {
     fn default() -> CatalogState {
         CatalogState {
+            cell_version: VersionRecord::default(),
             bootstrap_id: None,
             version: 0,
             atlas: Arc::new(Atlas::empty()),
@@ -396,6 +401,7 @@ pub struct StateFault(pub &'static str);
 /// The serialised form, with full copies of the data that is shared or parsed in memory.
 #[derive(Serialize, Deserialize)]
 struct Body {
+    cell_version: VersionRecord,
     bootstrap_id: Option<BootstrapId>,
     version: u64,
     atlas: Arc<Atlas>,
@@ -424,6 +430,7 @@ struct Body {
 impl From<CatalogState> for Body {
     fn from(state: CatalogState) -> Body {
         Body {
+            cell_version: state.cell_version,
             bootstrap_id: state.bootstrap_id,
             version: state.version,
             atlas: state.atlas,
@@ -457,6 +464,7 @@ impl TryFrom<Body> for CatalogState {
     fn try_from(body: Body) -> Result<CatalogState, StateFault> {
         let schema = Schema::parse(&body.schema).map_err(|_| StateFault("the schema cannot be read"))?;
         let state = CatalogState {
+            cell_version: body.cell_version,
             bootstrap_id: body.bootstrap_id,
             version: body.version,
             atlas: body.atlas,

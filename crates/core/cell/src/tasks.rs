@@ -27,3 +27,4 @@ pub(crate) mod runner;
 pub(crate) mod tokens;
 pub(crate) mod transaction_recovery;
 pub(crate) mod transactions;
+pub(crate) mod upgrade;

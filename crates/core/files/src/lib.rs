@@ -55,6 +55,14 @@ pub enum FileError {
         /// The format that this release reads.
         known: u32,
     },
+    /// The data directory belongs to a cell that has been upgraded beyond this release.
+    #[error("the directory was written by Skein {writer}, and this is Skein {}", env!("CARGO_PKG_VERSION"))]
+    NeedsRelease {
+        /// The release that last wrote to the directory.
+        writer: String,
+        /// The oldest release that can open the directory.
+        required: String,
+    },
 }
 
 /// Explains an unsupported format, in words that follow the name of a file.
@@ -73,7 +81,7 @@ impl FileError {
             FileError::Io { source, .. } => {
                 matches!(source.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
             }
-            FileError::Damaged { .. } | FileError::UnsupportedFormat { .. } => false,
+            _ => false,
         }
     }
 }

@@ -4,7 +4,7 @@
 //! A message is `| tag: u8 | fields |`, where the upper four bits of the tag identify the
 //! component. Integers are little-endian base-128 varints unless otherwise specified. Messages have
 //! no length field, because the transport frames them. [`VERSION`] applies to all message types,
-//! and is exchanged once per connection in the transport handshake (`cell/src/peer/gossip.rs`).
+//! and is implied by the cell version.
 //! `tests/gossip/wire_form.rs` contains an encoded example of each message type.
 
 mod frame;
@@ -17,7 +17,7 @@ use skein_model::HostId;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 
-/// The wire format version. The handshake rejects peers that use a different version.
+/// The wire format version.
 pub const VERSION: u8 = 2;
 
 /// The maximum length of a message, in bytes.

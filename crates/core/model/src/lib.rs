@@ -45,6 +45,7 @@ pub mod system_tables;
 pub mod table_events;
 pub mod ttl;
 pub mod tx;
+pub mod version;
 pub mod window;
 
 pub use atlas::{Atlas, AtlasError, Cohort, CohortFault};
@@ -68,4 +69,5 @@ pub use ttl::{Ttl, TtlRule};
 pub use tx::{
     ContentType, Expect, Refusal, RowOp, Transaction, TxId, TxIdError, Value, VersionInfo, WriteOp,
 };
+pub use version::{CellVersion, VersionGate};
 pub use window::{Pick, Window};

@@ -107,6 +107,12 @@ named! {
         EarlyProgress = "early-progress",
         /// An etcd writer acknowledges a keepalive without checking that it is still the writer.
         UnconfirmedKeepalive = "unconfirmed-keepalive",
+        /// A peer uses the formats of its release before the upgrade is finalised.
+        EarlyFormat = "early-format",
+        /// A cell version is activated before all peers have confirmed it.
+        HastyActivation = "hasty-activation",
+        /// A peer confirms a cell version without recording it in its directory.
+        UnsavedVersion = "unsaved-version",
         /// A replica restored from an old copy of its directory resumes voting after 20 s without a
         /// leader.
         TimedTrust = "timed-trust",
@@ -147,6 +153,11 @@ impl Bug {
     /// Whether the bug appears only through the etcd API.
     pub const fn is_in_etcd(self) -> bool {
         matches!(self, Bug::UnconditionalHead | Bug::EarlyProgress | Bug::UnconfirmedKeepalive)
+    }
+
+    /// Whether the bug appears only during a rolling upgrade.
+    pub const fn is_in_upgrades(self) -> bool {
+        matches!(self, Bug::EarlyFormat | Bug::HastyActivation | Bug::UnsavedVersion)
     }
 
     /// Whether the bug manifests only when peers are restored from machine snapshots.

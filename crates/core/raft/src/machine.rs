@@ -21,6 +21,9 @@ pub enum MachineError {
     /// The disk failed. The replica stops.
     #[error("the disk failed: {0}")]
     Failed(String),
+    /// An entry or a snapshot was written by a later release. The replica stops.
+    #[error("unsupported format: {0}")]
+    UnsupportedFormat(String),
     /// The state machine is closing.
     #[error("closing")]
     Closing,

@@ -211,7 +211,7 @@ impl Conn {
             tokio::time::sleep(GUARD_PERIOD).await;
             round = round.wrapping_add(1);
             if handler.is_revoked(&self.peer) {
-                break "the host was revoked".to_owned();
+                break "the host was revoked, or its release is too old".to_owned();
             }
             let tls = board.options.tls.as_ref().filter(|_| round.is_multiple_of(VERIFY_EVERY));
             if let Some(Err(error)) = tls.map(|tls| tls.verify(&self.chain)) {

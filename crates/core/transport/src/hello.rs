@@ -356,6 +356,7 @@ pub fn fuzz(data: &[u8]) {
 mod tests {
     use super::*;
     use proptest::prelude::*;
+    use skein_testkit::golden;
 
     fn read(bytes: &[u8]) -> Result<Greeting, GreetingError> {
         let (head, body) = bytes.split_first_chunk().expect("a head");
@@ -454,5 +455,22 @@ mod tests {
             fuzz(&bytes);
             fuzz(&data);
         }
+    }
+
+    #[test]
+    fn golden_greetings() {
+        let greetings = [
+            Greeting::Hello(hello()),
+            Greeting::Ready { known: hello().known },
+            Greeting::Refusal { reason: Reason::Version, text: "no".into() },
+            Greeting::Challenge([1; 16]),
+            Greeting::Proof([2; 32]),
+            Greeting::ListRevocations,
+            Greeting::Revoked(Revocation::Host(HostId(3))),
+            Greeting::Revoked(Revocation::Key(PeerKey([4; 16]))),
+        ];
+        golden::check_values("greetings", skein_model::CellVersion::CURRENT, &greetings, |it| {
+            it.encode().into()
+        });
     }
 }

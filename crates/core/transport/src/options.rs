@@ -4,15 +4,16 @@ use crate::api::Identity;
 use crate::network::{Network, Tcp};
 use crate::secret::Secret;
 use crate::tls::Tls;
+use skein_model::CellVersion;
 use std::net::SocketAddr;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The oldest wire version that this release supports.
-pub const VERSION_MIN: u16 = 13;
+/// The oldest wire version that this release supports. Wire versions are cell versions.
+pub const VERSION_MIN: u16 = CellVersion::FIRST.0;
 /// The newest wire version that this release supports.
-pub const VERSION_MAX: u16 = 13;
+pub const VERSION_MAX: u16 = CellVersion::CURRENT.0;
 
 /// Transport options. [`Options::new`] fills in the defaults.
 #[derive(Clone)]

@@ -338,6 +338,7 @@ pub fn fuzz(data: &[u8]) {
 mod tests {
     use super::*;
     use proptest::prelude::*;
+    use skein_testkit::golden;
 
     fn frames() -> Vec<Frame<'static>> {
         let chunk = b"some bytes";
@@ -423,5 +424,14 @@ mod tests {
             bytes[4..8].copy_from_slice(&checksum.to_le_bytes());
             fuzz(&bytes);
         }
+    }
+
+    #[test]
+    fn golden_frames() {
+        golden::check_values("frames", skein_model::CellVersion::CURRENT, &frames(), |frame| {
+            let mut bytes = BytesMut::new();
+            frame.encode(&mut bytes, true);
+            bytes.freeze()
+        });
     }
 }

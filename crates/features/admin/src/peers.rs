@@ -7,7 +7,7 @@ use skein_cell::RecoveryError;
 use skein_model::HostId;
 use skein_server::View;
 use skein_server::http::params::{flag, parameter, parameters};
-use skein_server::http::problem::{HttpResult, Kind, Problem};
+use skein_server::http::problem::{HttpResult, Kind, Problem, json_response};
 use skein_server::http::reply::{JSON, whole};
 
 /// Makes a peer hand over all its leader roles, or allows it to lead again. Returns immediately;
@@ -41,6 +41,11 @@ pub(crate) async fn forget(view: &View<'_>, query: Option<&str>) -> HttpResult {
     }
     let revoked = revokes || cell.state().peer_keys.is_revoked(host);
     Ok(whole(JSON, format!("{{\"host\":\"{host}\",\"forgotten\":{forgotten},\"revoked\":{revoked}}}\n")))
+}
+
+/// Starts to finalise a rolling upgrade.
+pub(crate) async fn finalize_upgrade(view: &View<'_>) -> HttpResult {
+    json_response(&view.cell()?.admin().finalize_upgrade(view.deadline()).await?)
 }
 
 /// Returns the plan for a forced recovery. If `confirms` is set, executes the plan specified in the

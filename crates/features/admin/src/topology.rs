@@ -143,6 +143,8 @@ mod tests {
             cell: CellId(12),
             atlas_version: 3,
             catalog: CatalogStatus {
+                cell_version: None,
+                finalizing: None,
                 voters_changing: false,
                 version: 9,
                 schema_version: 1,

@@ -156,6 +156,8 @@ impl CellSource {
             discarded_until = discarded_until.min(replicated);
         }
         Ok(Cut {
+            // Unlike the active version, this one is never behind the formats of other peers.
+            cell_version: self.state().cell_version.required,
             cell: self.name()?,
             time,
             schema: state.schema.text().to_owned(),

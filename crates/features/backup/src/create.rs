@@ -12,7 +12,7 @@ use futures_util::future::join;
 use serde::{Deserialize, Serialize};
 use skein_model::planted::{self, Bug};
 use skein_model::system_tables::{CATALOG_KEYS, OUTCOMES};
-use skein_model::{Pick, TableId, TxClock, Window};
+use skein_model::{CellVersion, Pick, TableId, TxClock, Window};
 use std::time::Duration;
 
 /// The target size of a run file, in bytes.
@@ -98,6 +98,9 @@ impl Job<'_> {
     /// Finds a consistent cut of the current state.
     pub async fn cut(&self) -> Result<Cut, BackupError> {
         match self.ask(Request::Cut).await? {
+            Response::Cut(Cut { cell_version, .. }) if CellVersion::supported() < cell_version => Err(
+                BackupError::Config(format!("the cell has been upgraded; use Skein {cell_version} or later")),
+            ),
             Response::Cut(cut) => Ok(cut),
             _ => Err(odd_answer()),
         }
@@ -488,10 +491,15 @@ impl Runs<'_> {
             // resume it.
             self.job.ask(Request::Remember(number, true)).await?;
             let file = format!("{}/unfinished/{number:016x}-{runs}", self.repository.cell());
-            patiently(self.job.patience, || self.repository.put_document(&file, &self.state)).await?;
+            let required = self.state.cut.cell_version;
+            patiently(self.job.patience, || self.repository.put_document(&file, required, &self.state))
+                .await?;
             self.repository.delete_checkpoints(number, Some(&file)).await;
             self.checkpointed = runs;
         }
         Ok(())
     }
 }
+
+#[cfg(test)]
+skein_testkit::golden_layout!(golden_backup_checkpoint, skein_model::CellVersion::CURRENT, Checkpoint);

@@ -9,12 +9,12 @@ use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use skein_api::format::moment;
-use skein_model::{TableId, TxClock};
+use skein_model::{CellVersion, TableId, TxClock};
 use std::fmt;
 use std::time::UNIX_EPOCH;
 
 /// The format version of manifests and the files that they reference.
-const FORMAT: u32 = 2;
+const FORMAT: u32 = 3;
 const MANIFEST_BYTES_MAX: usize = 1 << 30;
 
 skein_model::named! {
@@ -175,8 +175,18 @@ impl Manifest {
 
 /// Encodes a document as the line `skein-backup FORMAT FINGERPRINT\n`, followed by one frame of
 /// compressed JSON.
-pub(crate) fn encode(document: &impl Serialize, file: &str, key: Option<&Key>) -> std::io::Result<Vec<u8>> {
-    let mut out = format!("skein-backup {FORMAT} {}\n", fingerprint(key)).into_bytes();
+pub(crate) fn encode(
+    document: &impl Serialize,
+    required: CellVersion,
+    file: &str,
+    key: Option<&Key>,
+) -> std::io::Result<Vec<u8>> {
+    let header = format!(
+        "skein-backup {FORMAT} {required} {} {}",
+        CellVersion::supported().release(),
+        fingerprint(key)
+    );
+    let mut out = format!("{header} {}\n", header_checksum(&header)).into_bytes();
     Framing::new(file.to_owned(), key)
         .put(&mut out, &zstd::bulk::compress(&serde_json::to_vec(document)?, 1)?);
     Ok(out)
@@ -187,20 +197,9 @@ pub(crate) fn decode<T: DeserializeOwned>(
     mut bytes: Bytes,
     key: Option<&Key>,
 ) -> Result<T, BackupError> {
-    let line = bytes.split_to(bytes.iter().take(80).position(|byte| *byte == b'\n').map_or(0, |end| end + 1));
-    let words: Vec<&str> = std::str::from_utf8(&line).unwrap_or_default().trim_end().split(' ').collect();
-    match words[..] {
-        ["skein-backup", format, ..] if format.parse().is_ok_and(|format: u32| FORMAT < format) => {
-            return Err(BackupError::Config(format!(
-                "{file} has format {format}, but this release supports format {FORMAT}; use a later \
-                 release"
-            )));
-        }
-        ["skein-backup", format, used] if matches!(format.parse(), Ok(1..=FORMAT)) => {
-            check_key(file, used, key)?
-        }
-        _ => return Err(BackupError::damaged(file, "its first line is not a manifest header")),
-    }
+    let line =
+        bytes.split_to(bytes.iter().take(256).position(|byte| *byte == b'\n').map_or(0, |end| end + 1));
+    check_header(file, std::str::from_utf8(&line).unwrap_or_default(), key)?;
     let payload = Framing::new(file.to_owned(), key).open(line.len() as u64, bytes)?;
     let json = decompress(&payload, MANIFEST_BYTES_MAX).unwrap_or_default();
     serde_json::from_slice(&json).map_err(|error| BackupError::damaged(file, error))
@@ -212,6 +211,36 @@ fn fingerprint(key: Option<&Key>) -> String {
     key.map_or_else(|| NO_KEY.to_owned(), Key::fingerprint)
 }
 
+fn header_checksum(header: &str) -> String {
+    format!("{:016x}", xxhash_rust::xxh3::xxh3_64(header.as_bytes()))
+}
+
+/// Checks the first line. Its first four words and its last word are the same in every release.
+fn check_header(file: &str, line: &str, key: Option<&Key>) -> Result<(), BackupError> {
+    let damaged = || BackupError::damaged(file, "its first line is not a manifest header");
+    let (header, checksum) =
+        line.strip_suffix('\n').and_then(|it| it.rsplit_once(' ')).ok_or_else(damaged)?;
+    let supported = CellVersion::supported();
+    let (writer, remedy) = match Vec::from_iter(header.split(' '))[..] {
+        ["skein-backup", "1" | "2"] => {
+            ("a development build before 0.9.0".to_owned(), "that build".to_owned())
+        }
+        _ if checksum != header_checksum(header) => return Err(damaged()),
+        ["skein-backup", _, required, writer, ..] if required.parse().is_ok_and(|it| supported < it) => {
+            (format!("Skein {writer}"), format!("Skein {required} or later"))
+        }
+        ["skein-backup", format, _, _, used] if format.parse() == Ok(FORMAT) => {
+            return check_key(file, used, key);
+        }
+        ["skein-backup", _, _, writer, ..] => (format!("Skein {writer}"), "that release".to_owned()),
+        _ => return Err(damaged()),
+    };
+    let this = supported.release();
+    Err(BackupError::Config(format!(
+        "{file} was written by {writer}, and this is Skein {this}; use {remedy}"
+    )))
+}
+
 fn check_key(file: &str, used: &str, key: Option<&Key>) -> Result<(), BackupError> {
     let why = match (used, &*fingerprint(key)) {
         (used, given) if used == given => return Ok(()),
@@ -221,3 +250,12 @@ fn check_key(file: &str, used: &str, key: Option<&Key>) -> Result<(), BackupErro
     };
     Err(BackupError::Config(format!("{file} {why}")))
 }
+
+#[cfg(test)]
+skein_testkit::golden_layout!(
+    golden_backup_manifest,
+    FORMAT,
+    Manifest,
+    skein_model::access::AccessState,
+    skein_model::apps::AppState
+);

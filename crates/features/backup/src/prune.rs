@@ -129,6 +129,7 @@ mod tests {
     async fn write(repository: &Repository, kind: Kind, since: u64, number: u64) {
         let id = BackupId { until: day(number), kind, since: day(since), coverage: Coverage::End, number };
         let cut = Cut {
+            cell_version: Default::default(),
             discarded_until: TxClock::ZERO,
             cell: "c".into(),
             time: id.until,

@@ -412,3 +412,6 @@ impl Snapshot {
         Ok(value.map(|value| codec::decode("list of apps", &value.bytes)).transpose()?)
     }
 }
+
+#[cfg(test)]
+skein_testkit::golden_layout!(golden_restore_checkpoint, CHECKPOINT_KIND.format, Checkpoint);

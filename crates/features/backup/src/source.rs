@@ -8,7 +8,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use skein_catalog::backups::BackupSchedule;
 use skein_model::large::SavedChunk;
-use skein_model::{TableId, TxClock, Window};
+use skein_model::{CellVersion, TableId, TxClock, Window};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -64,6 +64,8 @@ pub enum Response {
 /// A cell's metadata at one timestamp.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Cut {
+    /// The cell version that a release must support to read the backup.
+    pub cell_version: CellVersion,
     /// The name of the cell's folder in a target.
     pub cell: String,
     /// The cut's timestamp, which covers every write acknowledged before the request.
@@ -157,7 +159,7 @@ pub enum SourceError {
 
 /// The protocol version, sent as the first byte of each message. It changes whenever the message
 /// layout does.
-const VERSION: u8 = 3;
+const VERSION: u8 = 4;
 
 /// Encodes a message between `skein` and a server.
 pub fn encode(message: &impl Serialize) -> Vec<u8> {
@@ -170,3 +172,6 @@ pub fn encode(message: &impl Serialize) -> Vec<u8> {
 pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
     postcard::from_bytes(bytes.strip_prefix(&[VERSION])?).ok()
 }
+
+#[cfg(test)]
+skein_testkit::golden_layout!(golden_backup_messages, VERSION, Request, Result<Response, SourceError>, Replacement);

@@ -24,6 +24,7 @@ use object_store::prefix::PrefixStore;
 use object_store::{ObjectStore, ObjectStoreExt, RetryConfig};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use skein_model::CellVersion;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
@@ -314,15 +315,16 @@ impl Repository {
     }
 
     pub(crate) async fn put_manifest(&self, manifest: &Manifest) -> Result<(), BackupError> {
-        self.put_document(&self.manifest_file(manifest.id), manifest).await
+        self.put_document(&self.manifest_file(manifest.id), manifest.cut.cell_version, manifest).await
     }
 
     pub(crate) async fn put_document(
         &self,
         file: &str,
+        required: CellVersion,
         document: &impl Serialize,
     ) -> Result<(), BackupError> {
-        let bytes = manifest::encode(document, file, self.target.key.as_ref());
+        let bytes = manifest::encode(document, required, file, self.target.key.as_ref());
         self.put(file, bytes.map_err(|error| BackupError::damaged(file, error))?.into()).await
     }
 

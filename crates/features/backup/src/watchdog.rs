@@ -165,3 +165,6 @@ impl Job for WatchBackups {
         }))
     }
 }
+
+#[cfg(test)]
+skein_testkit::golden_layout!(golden_backup_status, skein_model::CellVersion::CURRENT, BackupStatus);

@@ -185,3 +185,6 @@ impl Job for CreateSpaces {
         }
     }
 }
+
+#[cfg(test)]
+skein_testkit::golden_layout!(golden_etcd_messages, skein_model::CellVersion::CURRENT, Layout, Requester);

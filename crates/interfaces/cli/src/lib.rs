@@ -32,4 +32,5 @@ pub mod status;
 pub mod table;
 pub mod tables;
 pub mod units;
+pub mod upgrade;
 pub mod users;

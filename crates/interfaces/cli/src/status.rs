@@ -140,6 +140,12 @@ fn render(status: &CellStatus) -> String {
     if !waiting.is_empty() {
         let _ = writeln!(text, "the catalog is still being copied to {}", labels.list(&waiting));
     }
+    if let Some(version) = catalog.cell_version {
+        let _ = writeln!(text, "cell version {version}");
+    }
+    if let Some(progress) = operating::upgrade_progress(status) {
+        let _ = writeln!(text, "{progress}");
+    }
     text
 }
 

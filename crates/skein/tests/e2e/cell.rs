@@ -26,4 +26,5 @@ mod scripting;
 mod tables;
 mod tickets;
 mod tls;
+mod upgrades;
 mod walkthrough;

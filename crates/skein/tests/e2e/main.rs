@@ -6,6 +6,7 @@ mod cli;
 mod client;
 mod contract;
 mod field;
+mod formats;
 mod gossip_lab;
 mod hostile;
 mod import;

@@ -39,7 +39,7 @@ const FLOORS: &[(&str, &[&str])] = &[
 const COLUMNS_MAX: usize = 100;
 
 /// All files with this extension below a directory, except build output and downloads.
-fn files(folder: &Path, extension: &str) -> Vec<PathBuf> {
+pub fn files(folder: &Path, extension: &str) -> Vec<PathBuf> {
     let mut found = Vec::new();
     for entry in std::fs::read_dir(folder).unwrap() {
         let path = entry.unwrap().path();

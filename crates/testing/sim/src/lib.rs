@@ -15,6 +15,7 @@
 //! * [`data`]: the whole cell with indexes and large values.
 //! * [`etcd`]: the whole cell with the etcd API.
 //! * [`rollbacks`]: the whole cell with restored snapshots, long outages and forced recoveries.
+//! * [`upgrades`]: the whole cell during a rolling upgrade, with rollbacks.
 //! * [`plan`]: the plan of a run, generated from its seed: the number of peers, cohorts and
 //!   clients, and the faults.
 //! * [`workload`]: clients; [`watcher`]: watch clients; [`nemesis`]: fault injection; [`finale`]:
@@ -49,6 +50,7 @@ pub mod system;
 mod tables;
 pub mod tally;
 pub mod trace;
+pub mod upgrades;
 pub mod watcher;
 pub mod whole;
 pub mod workload;

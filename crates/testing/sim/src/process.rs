@@ -3,7 +3,7 @@
 
 use super::trace::Trace;
 use super::world::{Failure, Outcome};
-use super::{Plan, apps, cohorts, data, etcd, geo, rollbacks, whole};
+use super::{Plan, apps, cohorts, data, etcd, geo, rollbacks, upgrades, whole};
 use crate::say;
 use serde::{Deserialize, Serialize};
 use skein_model::planted::{self, Bug};
@@ -43,6 +43,8 @@ pub enum What {
     Etcd,
     /// The whole cell with restored snapshots, long outages and forced recoveries.
     Rollbacks,
+    /// The whole cell during a rolling upgrade.
+    Upgrades,
 }
 
 impl What {
@@ -59,6 +61,7 @@ impl What {
             What::Data => "data",
             What::Etcd => "etcd",
             What::Rollbacks => "rollbacks",
+            What::Upgrades => "upgrades",
         }
     }
 
@@ -71,6 +74,7 @@ impl What {
             What::Data => data::plan(seed).brief(),
             What::Etcd => etcd::plan(seed).brief(),
             What::Rollbacks => rollbacks::plan(seed).brief(),
+            What::Upgrades => upgrades::plan(seed).brief(),
         }
     }
 }
@@ -178,6 +182,7 @@ fn here(what: What, seed: u64, print: Print, moved: Arc<AtomicU64>) -> Report {
         What::Data => data::simulate(seed, trace),
         What::Etcd => etcd::simulate(seed, trace),
         What::Rollbacks => whole::simulate(rollbacks::plan(seed), trace),
+        What::Upgrades => upgrades::simulate(seed, trace),
     };
     let (outcome, why) = match result {
         Ok(outcome) => (outcome, None),

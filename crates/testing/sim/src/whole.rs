@@ -22,8 +22,8 @@ use skein_cell::{
 };
 use skein_check::{CallResult, Row, When};
 use skein_model::{
-    Atlas, CellId, Cohort, ContentType, HostId, Order, Pick, RaftGroupId, Refusal, Slice, TableEvent,
-    TableId, Transaction, TxClock, TxId, Value, VersionInfo,
+    Atlas, CellId, CellVersion, Cohort, ContentType, HostId, Order, Pick, RaftGroupId, Refusal, Slice,
+    TableEvent, TableId, Transaction, TxClock, TxId, Value, VersionInfo,
 };
 use skein_storage::drives::Drives;
 use skein_storage::log::{Log, LogOptions};
@@ -79,24 +79,32 @@ impl System for Whole {
     const REBUILDS: bool = true;
 
     async fn open(&self, place: Place) -> Result<Rc<WholePeer>, NoStart> {
-        let machine = place.machine.clone();
-        let (options, log) = options(&place, CELL)?;
-        let opened = Cell::open(options).await;
-        let cell = opened.map_err(|error| NoStart { damaged: error.is_damage(), why: error.to_string() })?;
-        skein_values::start(&cell);
-        if machine.changes_drives() {
-            tokio::spawn(super::drives::shuffle(cell.clone(), machine.clone(), place.seed));
-        }
-        Ok(Rc::new(WholePeer {
-            backups: CellSource::new(cell.clone()),
-            cell,
-            log,
-            machine,
-            forgets: place.forgets,
-        }))
+        open_release(place, CellVersion::CURRENT).await
     }
 
     fn crashed(&self, _: &Machine) {}
+}
+
+/// Starts a peer whose release supports the given cell version.
+pub(super) async fn open_release(
+    place: Place,
+    supported_version: CellVersion,
+) -> Result<Rc<WholePeer>, NoStart> {
+    let machine = place.machine.clone();
+    let (options, log) = options(&place, CELL)?;
+    let opened = Cell::open(CellOptions { supported_version, ..options }).await;
+    let cell = opened.map_err(|error| NoStart { damaged: error.is_damage(), why: error.to_string() })?;
+    skein_values::start(&cell);
+    if machine.changes_drives() {
+        tokio::spawn(super::drives::shuffle(cell.clone(), machine.clone(), place.seed));
+    }
+    Ok(Rc::new(WholePeer {
+        backups: CellSource::new(cell.clone()),
+        cell,
+        log,
+        machine,
+        forgets: place.forgets,
+    }))
 }
 
 /// Opens a peer's log, and returns it with the peer's options.

@@ -2,6 +2,8 @@
 //! lacks. `.ci/run` parses the output for skipped tests and missed latency limits.
 #![forbid(unsafe_code)]
 
+pub mod golden;
+
 use std::fmt::Display;
 use std::io::Write as _;
 use std::path::{Path, PathBuf};

@@ -93,9 +93,7 @@ impl AuditTrail {
 fn describe(command: &Command, before: &CatalogState) -> Option<(AuditSubject, String)> {
     let about = |subject, change| Some((subject, change));
     match command {
-        Command::PutAtlas { targets, .. }
-        | Command::PutCohorts { targets, .. }
-        | Command::Bootstrap(Bootstrap { cohorts: targets, .. }) => {
+        Command::PutCohorts { targets, .. } | Command::Bootstrap(Bootstrap { cohorts: targets, .. }) => {
             let hosts: BTreeSet<HostId> = targets.iter().flat_map(Cohort::hosts).collect();
             let hosts: Vec<String> = hosts.iter().map(HostId::to_string).collect();
             let cohorts = if targets.len() == 1 { "cohort" } else { "cohorts" };
@@ -116,7 +114,11 @@ fn describe(command: &Command, before: &CatalogState) -> Option<(AuditSubject, S
             about(AuditSubject::Members, crate::content::geo::describe(group, change)?)
         }
         Command::Apps(change) => about(AuditSubject::Access, crate::content::apps::describe(change)?),
+        Command::RequireVersion(version) => {
+            about(AuditSubject::Members, format!("finalised the upgrade to {version}"))
+        }
         Command::Join { .. }
+        | Command::ActivateVersion { .. }
         | Command::Present { .. }
         | Command::Backups(_)
         | Command::Advance { .. }

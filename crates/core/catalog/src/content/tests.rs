@@ -132,20 +132,6 @@ fn a_host_that_never_joined_is_refused_and_one_that_was_forgotten_can_stay_or_go
 }
 
 #[test]
-fn an_atlas_that_an_older_log_holds_means_what_it_meant_then() {
-    let mut replica = Replica::bootstrapped(&[&[1], &[1]]);
-    let old = |cohorts: &[&[u64]]| {
-        let targets = cohorts.iter().map(|hosts| settled(hosts)).collect();
-        Command::PutAtlas { targets, if_version: None }
-    };
-    let error = replica.command(old(&[&[1]])).unwrap_err();
-    assert_eq!(error, Refusal::CohortCount { current: 2, submitted: 1 });
-    replica.command(old(&[&[1], &[2]])).unwrap();
-    let moving = Cohort::Issuing { origin: set(&[1]), target: set(&[2]) };
-    assert_eq!(replica.content.state.atlas.cohorts, [settled(&[1]), moving]);
-}
-
-#[test]
 fn only_cohorts_that_changed_are_in_their_state_since_now() {
     let mut replica = Replica::bootstrapped(&[&[1], &[2]]);
     replica.put_atlas(&[&[1], &[3]], None).unwrap();
@@ -365,8 +351,7 @@ pub(crate) fn any_command() -> impl Strategy<Value = Command> {
         }),
         4 => (prop::collection::vec(any_cohort(), 0..5), version.clone())
             .prop_map(|(targets, if_version)| Command::PutCohorts { targets, if_version }),
-        1 => (prop::collection::vec(any_cohort(), 0..5), version.clone())
-            .prop_map(|(targets, if_version)| Command::PutAtlas { targets, if_version }),
+        1 => (0..20u16).prop_map(|it| Command::RequireVersion(skein_model::CellVersion(it))),
         1 => ("[a-z ]{0,8}", version).prop_map(|(text, if_version)| Command::PutSchema { text, if_version, now: Default::default() }),
         2 => (host(), 101u64..110).prop_map(|(host, store)| Command::Join { host, store: StoreId(store) }),
         2 => host().prop_map(|host| Command::Forget { host }),

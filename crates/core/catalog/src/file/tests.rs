@@ -8,6 +8,7 @@ use skein_storage::disk::MemDisk;
 
 fn bootstrap() -> Bootstrap {
     Bootstrap {
+        cell_version: Default::default(),
         bootstrap_id: BootstrapId(9),
         cohorts: Atlas::parse_targets(br#"[{"hosts":["0x7"]}]"#).unwrap(),
         atlas_version: 3,

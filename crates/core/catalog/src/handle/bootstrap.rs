@@ -18,7 +18,7 @@ use crate::link::{CatalogCall, CatalogReply, LinkError};
 use crate::state::BootstrapId;
 use futures_util::FutureExt;
 use skein_model::probe::{self, Probe};
-use skein_model::{Cohort, HostId, StoreId, locked};
+use skein_model::{CellVersion, Cohort, HostId, StoreId, locked};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
@@ -89,8 +89,8 @@ impl BootstrapState {
 
 /// The result of asking all hosts for their promises.
 enum Asked {
-    /// No bootstrap is known, and these hosts can be members.
-    Free(BTreeMap<HostId, StoreId>),
+    /// No bootstrap is known, and these hosts can be members. All of them support the version.
+    Free(BTreeMap<HostId, StoreId>, CellVersion),
     /// Another host reported that the cell is already bootstrapped, and this peer has fetched the
     /// catalog.
     Bootstrapped,
@@ -104,7 +104,7 @@ impl Inner {
         // This peer's own unfinished bootstrap takes precedence.
         let unfinished = self.bootstrap.intent().is_some();
         let to = if unfinished { self.me.host } else { self.bootstrap.promise(founder) };
-        CatalogReply::Promised { store: self.me.store, bootstrap_id, to }
+        CatalogReply::Promised { store: self.me.store, bootstrap_id, supported: self.known.supported(), to }
     }
 
     pub(crate) async fn put_atlas(
@@ -201,7 +201,7 @@ impl Inner {
         let wanted: BTreeSet<HostId> = cohorts.iter().flat_map(Cohort::hosts).collect();
         type Members = BTreeMap<HostId, StoreId>;
         let lacks_some = |found: &Members| wanted.iter().any(|host| !found.contains_key(host));
-        let members = loop {
+        let (members, cell_version) = loop {
             // Read this flag before the set of seed hosts. A host is added to the set before its
             // name is marked as having responded, so this order cannot miss a host.
             let hails_unknown = self.link.hails_unknown_hosts();
@@ -213,17 +213,19 @@ impl Inner {
             match self.ask_all_hosts(&asked, deadline).await? {
                 // Retry briefly, because peers that have just started need a moment to discover
                 // each other. This slightly delays the error for an incorrect host ID.
-                Asked::Free(found) if Instant::now() < settled && (is_lone(&found) || lacks_some(&found)) => {
+                Asked::Free(found, _)
+                    if Instant::now() < settled && (is_lone(&found) || lacks_some(&found)) =>
+                {
                     self.release_all_hosts();
                     tokio::time::sleep(Duration::from_millis(200)).await;
                 }
-                Asked::Free(found) if is_lone(&found) => {
+                Asked::Free(found, _) if is_lone(&found) => {
                     self.release_all_hosts();
                     let why = "no peer specified with --hail or --find is responding; start one of those \
                          peers, or start this peer without these flags to create a new cell";
                     return Err(CatalogError::NotAdmitted { why: why.to_owned() });
                 }
-                Asked::Free(found) => break found,
+                Asked::Free(found, version) => break (found, version),
                 Asked::Bootstrapped => {
                     drop(busy);
                     return self.put_cohorts(by, cohorts, if_version, deadline).await;
@@ -239,6 +241,7 @@ impl Inner {
             }
         };
         let bootstrap = Bootstrap {
+            cell_version,
             bootstrap_id: BootstrapId((self.random)()),
             cohorts,
             atlas_version: 1,
@@ -270,9 +273,12 @@ impl Inner {
         // another founder. Its promise to itself is not enough, because that may expire during a
         // slow disk write.
         let before = self.bootstrap.set_intent(Some(bootstrap.clone()));
-        let write = skein_storage::blocking(move || file::write_intent(&*disk, &intent)).await;
-        let write = write.map_err(|error| CatalogError::Disk { detail: error.to_string() });
-        if let Err(error) = write.and_then(|written| written.map_err(CatalogError::from)) {
+        let write = async {
+            self.known.require(bootstrap.cell_version).await?;
+            let written = skein_storage::blocking(move || file::write_intent(&*disk, &intent)).await;
+            Ok(written.map_err(|error| CatalogError::Disk { detail: error.to_string() })??)
+        };
+        if let Err(error) = write.await {
             self.bootstrap.set_intent(before);
             return Err(error);
         }
@@ -372,10 +378,12 @@ impl Inner {
         let asks = others.iter().map(|host| self.ask(*host, ask.clone(), until));
         let replies = futures_util::future::join_all(asks).await;
         let mut members = BTreeMap::from([(self.me.host, self.me.store)]);
+        let mut version = self.known.supported();
         let mut busy = None;
         let mut bootstrapped = None;
         for (host, reply) in others.iter().zip(replies) {
-            if let Ok(CatalogReply::Promised { store, bootstrap_id, to }) = reply {
+            if let Ok(CatalogReply::Promised { store, bootstrap_id, supported, to }) = reply {
+                version = version.min(supported);
                 members.insert(*host, store);
                 bootstrapped = bootstrapped.or(bootstrap_id.map(|_| *host));
                 busy = busy.or(Some(to).filter(|to| *to != self.me.host));
@@ -400,7 +408,7 @@ impl Inner {
             // The first promises may have expired before the last reply came.
             return Ok(Asked::Busy(self.me.host));
         }
-        Ok(Asked::Free(members))
+        Ok(Asked::Free(members, version))
     }
 
     /// Releases the promises of all hosts, without waiting for their replies. Promises also expire

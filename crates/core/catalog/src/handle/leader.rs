@@ -154,6 +154,7 @@ impl Inner {
 
     async fn answer_ask(&self, from: HostId, ask: CatalogCall, deadline: Instant) -> CatalogReply {
         match ask {
+            CatalogCall::Version => CatalogReply::Version(self.own_version()),
             CatalogCall::Promise { founder } if founder == from => self.promise(founder),
             CatalogCall::Release { founder } if founder == from => {
                 self.bootstrap.release(founder);

@@ -16,6 +16,7 @@ fn entry(index: u64, command: Option<Command>) -> CommittedEntry {
 
 fn bootstrap() -> Command {
     Command::Bootstrap(Bootstrap {
+        cell_version: Default::default(),
         bootstrap_id: BootstrapId(1),
         cohorts: vec![Cohort::Settled { hosts: BTreeSet::from([HostId(1)]) }],
         atlas_version: 1,
@@ -33,7 +34,7 @@ fn put(key: &str) -> Command {
 
 fn reopened(disk: &MemDisk) -> CatalogMachine {
     let saved = file::read(disk, REPLICA).unwrap();
-    CatalogMachine::new(Arc::new(disk.clone()), saved.unwrap_or_default())
+    CatalogMachine::new(Arc::new(disk.clone()), saved.unwrap_or_default(), skein_model::CellVersion::CURRENT)
 }
 
 #[tokio::test]

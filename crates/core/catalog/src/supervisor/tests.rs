@@ -24,6 +24,7 @@ impl TestCatalog {
     fn with(cohorts: &[&[u64]]) -> TestCatalog {
         let mut test = TestCatalog { content: Content::default(), observed: Observed::default(), index: 0 };
         test.command(Command::Bootstrap(Bootstrap {
+            cell_version: Default::default(),
             bootstrap_id: BootstrapId(7),
             cohorts: cohorts.iter().map(|hosts| settled(hosts)).collect(),
             atlas_version: 1,

@@ -233,6 +233,7 @@ impl World {
         self.starts += 1;
         let draws = AtomicU64::new(mix(self.starts));
         let options = CatalogOptions {
+            versions: Default::default(),
             files: Arc::new(disks.files.clone()),
             log: log.group(RaftGroupId::CATALOG.0),
             group: group_options(me, wire.clone()),

@@ -1,10 +1,12 @@
 //! The administrator's operations: changing the schema and the atlas, draining a peer, and
 //! forgetting a host's directory.
 
-use crate::cell::{Admin, Cell, Monitor};
+use crate::cell::{Admin, Cell, Monitor, step_deadline};
 use crate::rules::api::HostWeight;
 use crate::rules::table_events::DroppedTable;
 use futures_util::future::BoxFuture;
+use skein_api::status::Finalization;
+use skein_catalog::state::upgrade::{VersionRecord, obstacles};
 use skein_catalog::{CatalogError, Command, Outcome, Refusal};
 use skein_cohort::RequestError;
 use skein_model::system_tables::DROPPED_TABLES;
@@ -55,6 +57,32 @@ impl Monitor {
 }
 
 impl Admin {
+    /// Starts to finalise an upgrade to the newest release in the cell. The catalog leader
+    /// completes it in the background. The call is idempotent.
+    ///
+    /// # Errors
+    ///
+    /// [`Refusal::NotUpgraded`] if a member runs an older release or does not respond.
+    pub fn finalize_upgrade(&self, deadline: Instant) -> BoxFuture<'_, Result<Finalization, CatalogError>> {
+        Box::pin(async move {
+            if !self.state().is_bootstrapped() {
+                return Err(Refusal::NotBootstrapped.into());
+            }
+            let state = self.peer.catalog.read_linearizable(deadline).await?;
+            let VersionRecord { active: from, required } = state.cell_version;
+            let survey = self.peer.catalog.survey_versions(state.members.clone()).await;
+            let to = survey.values().flatten().map(|it| it.supported).fold(required, Ord::max);
+            if required < to {
+                if let Some(detail) = obstacles(&survey, to) {
+                    return Err(Refusal::NotUpgraded { detail }.into());
+                }
+                // The survey of a large cell may have outlasted the deadline.
+                self.change_catalog(Command::RequireVersion(to), deadline.max(step_deadline())).await?;
+            }
+            Ok(Finalization { from, to })
+        })
+    }
+
     /// Replaces the schema. Returns the new version once the change is durable and in effect on
     /// this peer. If `if_version` is set, it must match the current schema version.
     ///

@@ -64,6 +64,7 @@ impl Monitor {
         let value = |key: &str| match key {
             fact::HTTP => Some(Value::Text(peer.options.share_http_addr.clone())),
             fact::BUILD => Some(Value::Text(peer.options.build.clone())),
+            fact::VERSION => Some(Value::Text(peer.options.supported_version.to_string())),
             fact::DISK_FREE => Some(Value::int(peer.drive_set.free_bytes()?.try_into().ok()?)),
             "flock.links" => Some(Value::int(0)),
             _ => peer.gossip.unsent_fact(key).map(|bytes| Value::from_bytes(&bytes)),

@@ -29,7 +29,7 @@ use skein_api::alerts::AlertKind;
 use skein_catalog::{Catalog, CatalogOptions, file};
 use skein_cohort::{record_replica, remove_replica};
 use skein_gossip::Peer;
-use skein_model::{Cohort, RaftGroupId, ReplicaId, locked};
+use skein_model::{Cohort, RaftGroupId, ReplicaId, VersionGate, locked};
 use skein_raft::{CopyThrottle, GroupOptions, ReplicaAddr};
 use skein_storage::blocking;
 use skein_storage::drives::{Drives, RealDrives, ReplicaRecord};
@@ -75,7 +75,9 @@ impl Cell {
         let hosts = options.hail.iter().map(|(host, _)| *host).filter(|host| *host != options.host).collect();
         let unanswered = (!options.hails_names()).then(Default::default);
         let unfound = options.multicast().map(|_| "discovery has not started yet".to_owned());
-        let client = PeerClient::new(me, HailResults { hosts, unanswered, unfound }, gossip.clone());
+        let versions = VersionGate::new(options.supported_version);
+        let client =
+            PeerClient::new(me, HailResults { hosts, unanswered, unfound }, gossip.clone(), versions);
         let heartbeats_from = Instant::now();
         let marks = Arc::new(Marks::open(drives.small_files(), me.store, random.random_u64()).await?);
         let catalog = open_catalog(&options, &drives, &log, &client, &random, heartbeats_from).await?;
@@ -161,6 +163,7 @@ impl Cell {
             peer.gossip.publish(fact::NAME, peer.options.name.clone());
             peer.gossip.publish(fact::LEADS_LAST, peer.options.lead_last.then(|| "1".into()));
             peer.gossip.publish(fact::BUILD, Some(peer.options.build.clone()));
+            peer.gossip.publish(fact::VERSION, Some(peer.options.supported_version.to_string()));
             gossip = Some(peer.gossip.start(inbox, setup).await?.0);
         }
         if peer.options.solo {
@@ -193,6 +196,7 @@ impl Cell {
         self.start_job(tasks::closed_times::FetchClosedTimes);
         self.start_job(tasks::checks::CheckHealth::default());
         self.start_job(tasks::tokens::ExpireTokens);
+        self.start_job(tasks::upgrade::FinalizeUpgrade::default());
         self.start_job(tasks::facts::ExpireFacts);
         if let Some(gossip) = gossip {
             locked(&peer.tasks).push(gossip);
@@ -246,6 +250,7 @@ impl Cell {
             }
         };
         wanted.advertised = advertised;
+        wanted.versions = skein_transport::VERSION_MIN..=options.supported_version.0;
         wanted.network = options.network.clone();
         wanted.tls.clone_from(&options.tls);
         wanted.secret.clone_from(&options.secret);
@@ -380,6 +385,7 @@ async fn open_catalog(
         log: log.group(RaftGroupId::CATALOG.0),
         group,
         link: Arc::new(client.clone()),
+        versions: client.versions.clone(),
         random: Arc::new(move || drawn.random_u64()),
     })
     .await?;

@@ -190,6 +190,10 @@ impl Monitor {
                 } else {
                     facts.and_then(|it| it.build.clone())
                 },
+                supported_version: match is_me {
+                    true => Some(options.supported_version),
+                    false => facts.and_then(|it| it.supported_version),
+                },
                 leads_last: if is_me { options.lead_last } else { facts.is_some_and(|it| it.leads_last) },
                 draining: if is_me { peer.gossip.is_draining() } else { facts.is_some_and(|it| it.draining) },
                 seen: if is_me { Some(state.version) } else { facts.and_then(|it| it.seen) },
@@ -237,9 +241,12 @@ impl Monitor {
             false => !down.contains(host),
         };
         let committed = info.committed.max(reported.map_or(0, |(_, led)| led.committed));
+        let state = self.peer.catalog_state();
         CatalogStatus {
             version: info.version,
-            schema_version: self.peer.catalog_state().schema_version,
+            cell_version: state.is_bootstrapped().then_some(state.cell_version.active),
+            finalizing: state.cell_version.finalizing(),
+            schema_version: state.schema_version,
             term: reported.map_or(info.term, |(_, led)| led.term),
             commit_index: committed.checked_sub(1),
             leader: reported.map(|(host, _)| *host).or(info.leader.filter(is_there)),

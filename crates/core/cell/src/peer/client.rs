@@ -7,7 +7,7 @@ use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
 use futures_util::stream::BoxStream;
 use skein_catalog::{CatalogLink, LinkError};
-use skein_model::{HostId, RaftGroupId, locked};
+use skein_model::{HostId, RaftGroupId, VersionGate, locked};
 use skein_raft::{MessageOrder, PeerError, Peers, ReplicaAddr};
 use skein_transport::{CallError, PeerInfo, SendError, Transport};
 use std::collections::{BTreeMap, BTreeSet};
@@ -21,6 +21,8 @@ pub(crate) struct PeerClient {
     me: ReplicaAddr,
     hails: Arc<Mutex<HailResults>>,
     transport: Arc<OnceLock<Transport>>,
+    /// Determines the formats that this peer sends and accepts.
+    pub(crate) versions: VersionGate,
     gossip: Gossip,
 }
 
@@ -38,8 +40,13 @@ pub(crate) struct HailResults {
 
 impl PeerClient {
     /// Creates a client without a transport.
-    pub(crate) fn new(me: ReplicaAddr, hails: HailResults, gossip: Gossip) -> PeerClient {
-        PeerClient { me, hails: Arc::new(Mutex::new(hails)), transport: Arc::default(), gossip }
+    pub(crate) fn new(
+        me: ReplicaAddr,
+        hails: HailResults,
+        gossip: Gossip,
+        versions: VersionGate,
+    ) -> PeerClient {
+        PeerClient { me, hails: Arc::new(Mutex::new(hails)), transport: Arc::default(), versions, gossip }
     }
 
     /// The results of contacting the seed peers.

@@ -23,7 +23,6 @@ use skein_model::locked;
 use skein_storage::blocking;
 use skein_storage::disk::Disk;
 use skein_storage::small_file::FileError;
-use skein_transport::{VERSION_MAX, VERSION_MIN};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -43,15 +42,8 @@ pub(crate) use memory::fuzz as fuzz_memory;
 pub(crate) use memory::saved_addrs;
 pub(crate) use view::{CATALOG_SETTING, DuplicateHost, PeerFacts, View};
 
-// The transport version and the gossip format version that it implies. Gossip messages carry no
-// version, so they rely on the connection handshake.
-const GOSSIP_OF_TRANSPORT: (u16, u8) = (13, 2);
-const _: () = assert!(
-    VERSION_MIN == GOSSIP_OF_TRANSPORT.0
-        && VERSION_MAX == GOSSIP_OF_TRANSPORT.0
-        && wire::VERSION == GOSSIP_OF_TRANSPORT.1,
-    "peers with different gossip formats must refuse each other: increase the transport's version, too",
-);
+// Gossip messages carry no version, and peers forward them without decoding them.
+const _: () = assert!(wire::VERSION == 2, "a new gossip format must wait for a cell version");
 /// The capacity of the inbox. Further messages are dropped, as they might be in the network.
 const INBOX_MAX: usize = 4096;
 /// Changes are collected for this long before a new view is published.

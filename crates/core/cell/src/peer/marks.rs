@@ -329,6 +329,9 @@ fn failed(disk: &dyn Disk, verb: &'static str, source: io::Error) -> FileError {
 }
 
 #[cfg(test)]
+skein_testkit::golden_layout!(golden_marks_file, KIND.format, SavedMarks);
+
+#[cfg(test)]
 mod tests {
     use super::*;
     use skein_storage::disk::MemDisk;

@@ -4,7 +4,7 @@ use skein_catalog::OpenCatalogError;
 use skein_catalog::file::FileError;
 use skein_cohort::RequestError;
 use skein_model::memory::MemoryBudget;
-use skein_model::{CellId, HostId, StoreId};
+use skein_model::{CellId, CellVersion, HostId, StoreId};
 use skein_raft::{CopyRate, Failure, GroupError, SuspendClock, Timing};
 use skein_storage::disk::{Disk, HeldDir};
 use skein_storage::drives::{Drives, DrivesError};
@@ -59,6 +59,8 @@ pub struct CellOptions {
     pub secret: Option<Secret>,
     /// The name of this release, for the status pages.
     pub build: String,
+    /// The newest cell version that this peer supports. Only tests change it.
+    pub supported_version: CellVersion,
     /// This peer's display name, which must satisfy [`skein_api::peer_names::is_valid`].
     pub name: Option<String>,
     /// Whether to bootstrap the cell at startup, with a single cohort on this host alone.
@@ -183,6 +185,7 @@ impl CellOptions {
             find_ttl: None,
             secret: None,
             build: env!("CARGO_PKG_VERSION").into(),
+            supported_version: CellVersion::supported(),
             name: None,
             solo: false,
             share_http_addr: "localhost:7070".into(),

@@ -76,7 +76,9 @@ pub(crate) fn condition_after(failure: &Failure) -> ReplicaCondition {
         // Treat a closed replica as rolled back. Only a failed recovery leaves a replica closed.
         Failure::Forgot(_) | Failure::Closed => ReplicaCondition::RolledBack,
         Failure::Diverged(_) => ReplicaCondition::Diverged,
-        Failure::Damaged(_) | Failure::DiskFailed(_) => ReplicaCondition::Damaged,
+        Failure::Damaged(_) | Failure::DiskFailed(_) | Failure::UnsupportedFormat(_) => {
+            ReplicaCondition::Damaged
+        }
     }
 }
 

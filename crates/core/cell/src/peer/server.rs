@@ -11,7 +11,7 @@ use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
 use skein_gossip::Peer;
-use skein_model::{HostId, RaftGroupId, StoreId};
+use skein_model::{CellVersion, HostId, RaftGroupId, StoreId};
 use skein_raft::ReplicaAddr;
 use skein_transport::{Chunks, ClockReading, Failure, Handler, Mark, PeerInfo, Revocation, Unreachable};
 use std::net::SocketAddr;
@@ -33,6 +33,16 @@ pub(crate) struct PeerServer {
 
 fn no_replica(group: RaftGroupId) -> Failure {
     refused(format!("this host has no replica of group {group}"))
+}
+
+/// Rejects a peer that cannot read the formats in use.
+fn check_release(peer: &PeerState, other: &PeerInfo) -> Result<(), String> {
+    let active = peer.catalog_state().cell_version.active;
+    if active <= CellVersion(other.version) {
+        return Ok(());
+    }
+    let (host, build) = (other.identity.host, &other.build);
+    Err(format!("host {host} runs Skein {build}, but the cell requires Skein {active} or later"))
 }
 
 impl PeerServer {
@@ -68,11 +78,15 @@ impl PeerServer {
 impl Handler for PeerServer {
     fn admit(&self, other: &PeerInfo) -> Result<(), String> {
         let peer = self.peer.upgrade().ok_or("the peer is stopping")?;
+        check_release(&peer, other)?;
         peer.catalog.admit(other.identity.host, other.identity.store, other.key, other.catalog)
     }
 
     fn is_revoked(&self, other: &PeerInfo) -> bool {
-        self.peer().is_ok_and(|peer| peer.catalog_state().peer_keys.rejects(other.identity.host, other.key))
+        self.peer().is_ok_and(|peer| {
+            peer.catalog_state().peer_keys.rejects(other.identity.host, other.key)
+                || check_release(&peer, other).is_err()
+        })
     }
 
     fn revocations(&self) -> Vec<Revocation> {

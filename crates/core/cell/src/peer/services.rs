@@ -11,6 +11,7 @@ use futures_util::future::join_all;
 use serde::Serialize;
 use skein_api::status::PeerReclaim;
 use skein_cohort::RequestError;
+use skein_model::version::next;
 use skein_model::{HostId, RaftGroupId};
 use skein_storage::blocking;
 use skein_transport::{Failure, Mark};
@@ -84,6 +85,7 @@ impl PeerState {
         // Reserve memory for the request until the response is sent, as is done for client
         // requests.
         let permit = memory.try_reserve(0).and_then(|mut it| it.try_grow_body(body.len()).then_some(it));
+        let body = next::unwrap(&self.client.versions, body);
         let ask: RowCall = wire::decode("row request", &body).map_err(refused)?;
         drop(body);
         let (begins, reads) = (

@@ -23,6 +23,8 @@ pub(crate) mod fact {
     pub(crate) const NAME: &str = "peer.name";
     /// The release that the peer is running.
     pub(crate) const BUILD: &str = "build";
+    /// The newest cell version that the peer supports.
+    pub(crate) const VERSION: &str = "peer.version";
     /// The catalog version that the peer is using, in decimal.
     pub(crate) const SEEN: &str = "seen";
     /// "1" while the peer is draining or about to stop.
@@ -43,7 +45,8 @@ pub(crate) mod fact {
 
     /// Whether a key belongs to the peer or to the gossip protocol.
     pub(crate) fn is_reserved(key: &str) -> bool {
-        [HTTP, NAME, BUILD, SEEN, DRAIN, LEADS_LAST, DISK_FREE, BAD_DISK, CLOCK_OFF, BEGAN].contains(&key)
+        [HTTP, NAME, BUILD, VERSION, SEEN, DRAIN, LEADS_LAST, DISK_FREE, BAD_DISK, CLOCK_OFF, BEGAN]
+            .contains(&key)
             || key.starts_with("flock.")
     }
 }

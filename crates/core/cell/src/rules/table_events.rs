@@ -73,3 +73,13 @@ impl DroppedTable {
         Transaction { id, id_from_client: false, condition: None, author: None, ops }
     }
 }
+
+#[cfg(test)]
+skein_testkit::golden_layout!(
+    golden_system_rows,
+    skein_model::CellVersion::CURRENT,
+    DroppedTable,
+    skein_model::TableConfig,
+    skein_model::BulkDeletion,
+    skein_model::apps::RowChange
+);

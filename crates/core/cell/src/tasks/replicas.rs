@@ -193,6 +193,7 @@ impl PeerState {
             log: drive.log.group(group.0),
             drives: drive.stores.clone(),
             peers: Arc::new(self.client.clone()),
+            versions: self.client.versions.clone(),
             timing: options.timing,
             heartbeats_from: self.heartbeats_from,
             throttle: Some(self.copy_throttle.clone()),

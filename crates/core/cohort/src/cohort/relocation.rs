@@ -35,7 +35,8 @@ impl Cohort {
         // The copy only applies entries and serves no clients, so its clock and resource limits are
         // placeholders.
         let (scans, pins) = (Arc::new(Semaphore::new(0)), Pins::new(Duration::ZERO));
-        let shared = Arc::new(Shared::new(Arc::new(|| 0), rows, scans, ChangeLogs::new(0), pins));
+        let shared =
+            Arc::new(Shared::new(Arc::new(|| 0), rows, scans, ChangeLogs::new(0), pins, Default::default()));
         let machine = RowsMachine::open(id, 0, drives, shared)?;
         let mut relocation = Relocation::new(self.inner.group.clone(), machine);
         relocation.copy_state(self.inner.throttle.as_deref(), wanted).await?;

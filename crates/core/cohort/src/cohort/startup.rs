@@ -9,7 +9,7 @@ use crate::replica::rows_machine::RowsMachine;
 use crate::replica::shared::{Shared, WallClock};
 use crate::rules::error::RequestError;
 use futures_util::FutureExt;
-use skein_model::{RaftGroupId, ReplicaId, splitmix};
+use skein_model::{RaftGroupId, ReplicaId, VersionGate, splitmix};
 use skein_raft::{Failure, Group, GroupOptions, Peers, ReplicaAddr, SuspendClock, Throttle, Timing};
 use skein_storage::blocking;
 use skein_storage::drives::Drives;
@@ -37,6 +37,8 @@ pub struct CohortOptions {
     pub drives: Arc<dyn Drives>,
     /// The connections to the other replicas.
     pub peers: Arc<dyn Peers>,
+    /// Determines the format of log entries.
+    pub versions: VersionGate,
     /// The timing of heartbeats and elections.
     pub timing: Timing,
     /// When heartbeats are sent; see [`GroupOptions::heartbeats_from`].
@@ -108,7 +110,14 @@ impl Cohort {
         let (scans, change_logs) =
             (options.scans_at_once.clone(), ChangeLogs::new(options.change_logs_bytes_max));
         let pins = Pins::new(options.scans_kept_for);
-        let shared = Arc::new(Shared::new(options.wall.clone(), rows, scans, change_logs, pins));
+        let shared = Arc::new(Shared::new(
+            options.wall.clone(),
+            rows,
+            scans,
+            change_logs,
+            pins,
+            options.versions.clone(),
+        ));
         let machine = RowsMachine::open(id, options.run, options.drives.clone(), shared.clone())?;
         let failing = shared.clone();
         let group_options = GroupOptions {

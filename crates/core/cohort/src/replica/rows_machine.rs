@@ -2,11 +2,12 @@
 
 use crate::replica::recent::Recent;
 use crate::replica::shared::Shared;
-use crate::rules::entry::{self, Decision, Intent, Outcome, Predecessor, WriteEntry};
+use crate::rules::entry::{self, Decision, EntryError, Intent, Outcome, Predecessor, WriteEntry};
 use crate::rules::error::RequestError;
 use crate::rules::lock_table::PreparedTx;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use skein_model::{RaftGroupId, Refusal, TxClock, TxId, locked};
+use skein_model::version::next;
+use skein_model::{RaftGroupId, Refusal, TxClock, TxId, VersionGate, locked};
 use skein_raft::{Machine, MachineError, RestsOn, position_at};
 use skein_storage::drives::Drives;
 use skein_storage::engine::Engine;
@@ -106,7 +107,7 @@ impl RowsMachine {
     fn apply_now(&self, entries: &[skein_raft::CommittedEntry]) -> Result<usize, MachineError> {
         let rows = self.shared.rows();
         let before = *locked(&self.progress);
-        let joined = Joined::from_first(entries, before.counted)?;
+        let joined = Joined::from_first(entries, before.counted, &self.shared.versions)?;
         let Some(last) = entries[..joined.count].last() else { return Ok(0) };
         let (position, counted) = (last.position(), joined.counted);
         let mut steps = Steps::default();
@@ -217,6 +218,7 @@ impl Joined {
     fn from_first(
         entries: &[skein_raft::CommittedEntry],
         counted: Predecessor,
+        versions: &VersionGate,
     ) -> Result<Joined, MachineError> {
         let mut joined = Joined { count: 0, counted, entries: Vec::new() };
         let mut bytes = 0;
@@ -226,8 +228,13 @@ impl Joined {
                 if joined.count != 0 && JOINED_BYTES_MAX < bytes {
                     break;
                 }
-                let entry = WriteEntry::decode(command.clone())
-                    .map_err(|error| MachineError::Damaged(format!("log entry {}: {error}", at.index)))?;
+                let entry = WriteEntry::decode(next::unwrap(versions, command.clone())).map_err(|error| {
+                    let detail = format!("log entry {}: {error}", at.index);
+                    match error {
+                        EntryError::OtherVersion { .. } => MachineError::UnsupportedFormat(detail),
+                        EntryError::Malformed { .. } => MachineError::Damaged(detail),
+                    }
+                })?;
                 // Apply an entry with ownership steps in its own batch, because imported rows are
                 // merged with the stored state after the previous entry.
                 let alone = !entry.ownership_steps.is_empty();
@@ -287,6 +294,7 @@ fn machine_error_of(error: RequestError) -> MachineError {
     match error {
         RequestError::Full { detail } => MachineError::Full(detail),
         RequestError::DiskFailed { detail } => MachineError::Failed(detail),
+        RequestError::UnsupportedFormat { detail } => MachineError::UnsupportedFormat(detail),
         RequestError::Damaged { detail } => MachineError::Damaged(detail),
         other => MachineError::Damaged(other.to_string()),
     }

@@ -39,7 +39,7 @@ use crate::rules::lock_table::{AppliedLocks, PreparedTx};
 use crate::rules::ownership::{OwnedSlices, Ownership};
 use crate::rules::two_phase::TxState;
 use skein_model::planted::{self, Bug};
-use skein_model::{TxClock, TxId, locked};
+use skein_model::{TxClock, TxId, VersionGate, locked};
 use skein_raft::ReplicaAddr;
 use skein_storage::rows::{Rows, RowsError};
 use std::collections::VecDeque;
@@ -140,6 +140,7 @@ struct Pending {
 
 pub(crate) struct Shared {
     pub(crate) wall: WallClock,
+    pub(crate) versions: VersionGate,
     leader_state: Mutex<LeaderState>,
     /// The sequence number of this replica's last applied entry. Readers load it before looking up
     /// rows.
@@ -199,12 +200,14 @@ impl Shared {
         scans_at_once: Arc<Semaphore>,
         change_logs: ChangeLogs,
         pins: Pins,
+        versions: VersionGate,
     ) -> Shared {
         let ceiling = rows.meta().ceiling;
         let mut clock = CohortClock::starting_at(TxClock::ZERO);
         clock.saw_ceiling(ceiling);
         Shared {
             wall,
+            versions,
             leader_state: Mutex::new(LeaderState {
                 leadership: None,
                 leader: None,

@@ -478,6 +478,7 @@ mod tests {
     use proptest::prelude::*;
     use skein_model::access::UserNumber;
     use skein_model::{RaftGroupId, Slice};
+    use skein_testkit::golden;
     use std::sync::Arc;
 
     const LEADERSHIP: EntryLeadership = EntryLeadership { term: 5, first: 2 };
@@ -622,5 +623,25 @@ mod tests {
             let entry = Bytes::copy_from_slice(&[found, 0, 0]);
             assert_eq!(WriteEntry::decode(entry), Err(EntryError::OtherVersion { found }));
         }
+    }
+
+    #[test]
+    fn golden_entries() {
+        let entries = (decision(), any_ownership_step()).prop_map(|(decision, step)| {
+            let extension =
+                TtlExtension { table: TableId(9), key: "k".into(), version: TxClock(10), time: TxClock(11) };
+            encode(&WriteEntry {
+                leadership: LEADERSHIP,
+                proposer: 1,
+                sequence: 3,
+                ceiling: TxClock(4),
+                horizons: vec![(None, TxClock(6)), (Some(TableId(7)), TxClock(8))],
+                decisions: vec![decision],
+                steps: vec![],
+                ownership_steps: vec![step],
+                extensions: vec![extension],
+            })
+        });
+        golden::check_samples("cohort_entries", ENTRY_VERSION, entries, WriteEntry::decode, encode);
     }
 }

@@ -88,6 +88,12 @@ pub enum RequestError {
         /// The failed operation.
         detail: String,
     },
+    /// The replica has stopped, because it has data that a later release wrote.
+    #[error("unsupported format: {detail}")]
+    UnsupportedFormat {
+        /// The data, and the release that is needed.
+        detail: String,
+    },
     /// This replica is not the cohort's leader, or no longer exists. Retry the request on the
     /// leader.
     #[error(
@@ -236,7 +242,12 @@ impl RequestError {
 
     /// Whether the replica cannot continue after this error.
     pub fn is_fatal(&self) -> bool {
-        matches!(self, RequestError::Damaged { .. } | RequestError::DiskFailed { .. })
+        matches!(
+            self,
+            RequestError::Damaged { .. }
+                | RequestError::DiskFailed { .. }
+                | RequestError::UnsupportedFormat { .. }
+        )
     }
 
     /// Whether other transactions kept the rows locked.
@@ -252,9 +263,8 @@ impl From<LogError> for RequestError {
             LogError::Full { .. } => RequestError::Full { detail },
             LogError::Stalled { .. } => RequestError::overloaded(detail),
             LogError::Closed => RequestError::Closing,
-            LogError::Corrupt { .. } | LogError::Missing { .. } | LogError::NewerFormat { .. } => {
-                RequestError::Damaged { detail }
-            }
+            LogError::NewerFormat { .. } => RequestError::UnsupportedFormat { detail },
+            LogError::Corrupt { .. } | LogError::Missing { .. } => RequestError::Damaged { detail },
             _ => RequestError::DiskFailed { detail: with_cause(detail, &error) },
         }
     }
@@ -267,6 +277,7 @@ impl From<Failure> for RequestError {
                 RequestError::Damaged { detail }
             }
             Failure::DiskFailed(detail) => RequestError::DiskFailed { detail },
+            Failure::UnsupportedFormat(detail) => RequestError::UnsupportedFormat { detail },
             Failure::Closed => RequestError::Closing,
         }
     }
@@ -286,9 +297,12 @@ impl From<DrivesError> for RequestError {
         let detail = with_cause(error.to_string(), &error);
         match error {
             error if error.is_full() => RequestError::Full { detail },
-            // An unsupported store is intact. If it counted as damaged, it would be rebuilt.
-            DrivesError::Engine(EngineError::Io { .. } | EngineError::UnsupportedFormat { .. })
-            | DrivesError::Io { .. } => RequestError::DiskFailed { detail },
+            DrivesError::Engine(EngineError::UnsupportedFormat { .. }) => {
+                RequestError::UnsupportedFormat { detail }
+            }
+            DrivesError::Engine(EngineError::Io { .. }) | DrivesError::Io { .. } => {
+                RequestError::DiskFailed { detail }
+            }
             _ => RequestError::Damaged { detail },
         }
     }
@@ -300,6 +314,7 @@ impl From<MachineError> for RequestError {
             MachineError::Full(detail) => RequestError::Full { detail },
             MachineError::Damaged(detail) | MachineError::Refused(detail) => RequestError::Damaged { detail },
             MachineError::Failed(detail) => RequestError::DiskFailed { detail },
+            MachineError::UnsupportedFormat(detail) => RequestError::UnsupportedFormat { detail },
             MachineError::Closing => RequestError::Closing,
         }
     }
@@ -312,7 +327,10 @@ impl From<RowsError> for RequestError {
             RowsError::Gone { oldest, .. } => RequestError::Gone { oldest },
             RowsError::Dropped { table } => RequestError::TableDropped { table },
             RowsError::Engine(engine) if engine.is_full() => RequestError::Full { detail },
-            RowsError::Engine(engine @ (EngineError::Io { .. } | EngineError::UnsupportedFormat { .. })) => {
+            RowsError::Engine(EngineError::UnsupportedFormat { .. }) => {
+                RequestError::UnsupportedFormat { detail }
+            }
+            RowsError::Engine(engine @ EngineError::Io { .. }) => {
                 RequestError::DiskFailed { detail: with_cause(detail, &engine) }
             }
             _ => RequestError::Damaged { detail },

@@ -1,7 +1,6 @@
 //! Golden tests for the wire format of each message type. Peers running different releases
-//! communicate during a rolling upgrade, so any change here requires incrementing both
-//! `wire::VERSION` and the transport version. Incompatible peers then reject each other with a
-//! clear error.
+//! communicate during a rolling upgrade, so any change here requires a new `wire::VERSION` and a
+//! version gate; see `docs/internals/upgrades.md`.
 
 use crate::peers::peer;
 use bytes::Bytes;

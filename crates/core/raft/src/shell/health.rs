@@ -24,6 +24,10 @@ pub enum Failure {
     /// The disk failed, and the result of its last writes is unknown.
     #[error("the disk failed: {0}")]
     DiskFailed(String),
+    /// The replica has data that this release cannot read. The data is intact, so the replica must
+    /// not be rebuilt.
+    #[error("unsupported format: {0}")]
+    UnsupportedFormat(String),
     /// The owner has closed the replica.
     #[error("the replica is closed")]
     Closed,
@@ -33,9 +37,8 @@ impl From<&LogError> for Failure {
     fn from(error: &LogError) -> Failure {
         match error {
             LogError::Closed => Failure::Closed,
-            LogError::Corrupt { .. } | LogError::Missing { .. } | LogError::NewerFormat { .. } => {
-                Failure::Damaged(error.to_string())
-            }
+            LogError::Corrupt { .. } | LogError::Missing { .. } => Failure::Damaged(error.to_string()),
+            LogError::NewerFormat { .. } => Failure::UnsupportedFormat(error.to_string()),
             _ => Failure::DiskFailed(with_cause(error)),
         }
     }
@@ -46,6 +49,7 @@ impl From<MachineError> for Failure {
         match error {
             MachineError::Damaged(detail) | MachineError::Refused(detail) => Failure::Damaged(detail),
             MachineError::Full(detail) | MachineError::Failed(detail) => Failure::DiskFailed(detail),
+            MachineError::UnsupportedFormat(detail) => Failure::UnsupportedFormat(detail),
             MachineError::Closing => Failure::Closed,
         }
     }

@@ -513,6 +513,9 @@ impl RunPlace {
 }
 
 #[cfg(test)]
+skein_testkit::golden_layout!(golden_app_rows, FORMAT, Event, RunHead, Ending, WorkflowInfo);
+
+#[cfg(test)]
 mod tests {
     use super::*;
 

@@ -84,3 +84,6 @@ impl Apps {
         Ok(written.ok().map(|version| (version, Instant::now())))
     }
 }
+
+#[cfg(test)]
+skein_testkit::golden_layout!(golden_app_stopwatch, skein_model::CellVersion::CURRENT, Stopwatch);

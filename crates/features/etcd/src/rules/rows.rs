@@ -261,6 +261,9 @@ pub(crate) struct LogEvent {
 }
 
 #[cfg(test)]
+skein_testkit::golden_layout!(golden_etcd_rows, FORMAT, Head, KeyRecord, Lease, LogRecord);
+
+#[cfg(test)]
 mod tests {
     use super::*;
     use proptest::prelude::*;

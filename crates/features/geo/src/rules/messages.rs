@@ -26,7 +26,8 @@ use std::collections::BTreeMap;
 use std::io::Read;
 
 /// The protocol version, sent as the first byte of each message. It changes whenever the message
-/// layout does.
+/// layout does. A request in an unknown version gets an error in this version, which tells a later
+/// release what to fall back to.
 const VERSION: u8 = 4;
 /// Messages smaller than this are not compressed.
 const COMPRESSED_BYTES_MIN: usize = 1 << 10;
@@ -317,8 +318,11 @@ pub(crate) fn unpack<T: DeserializeOwned>(bytes: &[u8], bytes_max: usize) -> Res
             decode(&plain)
         }
         _ => Err(format!(
-            "a replication message does not use protocol version {VERSION}; run the same release of \
-             Skein in all cells"
+            "a replication message does not use protocol version {VERSION}; upgrade the cell with the \
+             older release"
         )),
     }
 }
+
+#[cfg(test)]
+skein_testkit::golden_layout!(golden_replication_messages, VERSION, LinkRequest, Result<LinkReply, String>);

@@ -301,3 +301,15 @@ impl Geo {
         .map(drop)
     }
 }
+
+#[cfg(test)]
+skein_testkit::golden_layout!(
+    golden_replication_rows,
+    skein_model::CellVersion::CURRENT,
+    Arrived,
+    crate::rules::full_sync::DivergentWriteRecord,
+    RangeSync,
+    skein_api::geo::checks::CheckResult,
+    skein_api::geo::checks::CheckProgress,
+    skein_api::geo::status::LinkStatus
+);

@@ -348,3 +348,6 @@ pub(crate) async fn answer(
     session.describe(&mut response);
     Ok(response)
 }
+
+#[cfg(test)]
+skein_testkit::golden_layout!(golden_upload_session, super::FORMAT, Session);

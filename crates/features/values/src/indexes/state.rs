@@ -146,3 +146,6 @@ impl TableIndexes {
         events.flat_map(to_all).collect()
     }
 }
+
+#[cfg(test)]
+skein_testkit::golden_layout!(golden_index_state, skein_model::CellVersion::CURRENT, TableIndexes);

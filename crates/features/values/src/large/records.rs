@@ -153,6 +153,9 @@ impl UploadRecord {
 }
 
 #[cfg(test)]
+skein_testkit::golden_layout!(golden_upload_record, skein_model::CellVersion::CURRENT, UploadRecord);
+
+#[cfg(test)]
 mod tests {
     use super::*;
     use proptest::prelude::*;

@@ -73,6 +73,7 @@ kinds! {
     LastCopies = CONFLICT, "last-copies", "Rows would be lost";
     LastDrive = CONFLICT, "last-drive", "Replicas would have no drive";
     HostVotes = CONFLICT, "host-votes", "The host may still be a voter";
+    NotUpgraded = CONFLICT, "not-upgraded", "Not all peers run the new release";
     TooLate = CONFLICT, "too-late", "The change can no longer be cancelled";
     OtherStore = CONFLICT, "other-store", "The data directory does not match the host";
     WrittenElsewhere = CONFLICT, "written-elsewhere", "The write must be sent to another cell";
@@ -422,6 +423,9 @@ impl From<RequestError> for Box<Problem> {
                 Kind::Damaged,
                 format!("{said}. Stop the server and run `skein doctor` on its data directory."),
             ),
+            RequestError::UnsupportedFormat { .. } => {
+                Problem::new(Kind::NotReady, format!("{said}. Upgrade this peer, or try another one."))
+            }
             RequestError::DiskFailed { .. } => Problem::new(
                 Kind::DiskFailed,
                 format!("{said}. Writes are rejected until the server is restarted."),

@@ -13,7 +13,11 @@ fn needed(path: &str, method: &str) -> Option<&'static [&'static str]> {
         "/atlas" | "/admin/atlas" | "/admin/treode/atlas" if !reads => &["operate"],
         "/admin/drives" | "/admin/treode/drives" if reads => &["observe", "operate"],
         "/admin/drives" | "/admin/treode/drives" => &["operate"],
-        "/admin/drain" | "/admin/rejoin" | "/admin/forget" | "/admin/recovery" => &["operate"],
+        "/admin/drain"
+        | "/admin/rejoin"
+        | "/admin/forget"
+        | "/admin/upgrade/finalize"
+        | "/admin/recovery" => &["operate"],
         "/admin/backups" | "/admin/backup-schedule" if reads => &["observe", "backup"],
         "/admin/backups" | "/admin/backup-schedule" => &["backup"],
         "/admin/status" | "/metrics" | "/admin/stats" | "/admin/series" => &["observe"],

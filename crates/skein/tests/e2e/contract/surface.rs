@@ -99,6 +99,7 @@ const ADMIN: &[(&str, &str)] = &[
     ("/admin/drives", "GET HEAD POST"),
     ("/admin/treode/drives", "GET HEAD POST"),
     ("/admin/rejoin", "POST"),
+    ("/admin/upgrade/finalize", "POST"),
     ("/admin/forget", "POST"),
     ("/admin/recovery", "GET HEAD POST"),
     ("/admin/ping", "GET HEAD"),

@@ -30,6 +30,13 @@ pub fn skein() -> Command {
     without_settings(Command::new(binary))
 }
 
+/// The test build of the binary, acting as the next release.
+pub fn next_release() -> Command {
+    let mut command = without_settings(Command::new(env!("CARGO_BIN_EXE_skein")));
+    command.env(skein_model::version::next::VARIABLE, "1");
+    command
+}
+
 /// The `skein-tools` binary, which `cargo test --workspace` builds alongside `skein`.
 pub fn tools() -> Command {
     let path = std::path::Path::new(env!("CARGO_BIN_EXE_skein")).with_file_name("skein-tools");

@@ -5,13 +5,14 @@ use crate::support::nets::Nets;
 use crate::support::peers::{Ground, HOSTS};
 use crate::support::start::own_loopback;
 use crate::support::wire::ask;
-use crate::support::{Server, within, without_settings};
+use crate::support::{Server, next_release, run, said, within, without_settings};
 use crate::torture::kill::settle;
 use crate::torture::ledger::Ledger;
 use crate::torture::load::{Client, Load, SCHEMA, assert_healthy};
 use crate::torture::rng::{Rng, number_from_environment};
 use rustix::process::{Pid, Signal, kill_process};
-use skein_testkit::{or_skip, skip};
+use skein_model::version::next;
+use skein_testkit::or_skip;
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -32,8 +33,9 @@ struct Cell {
     loopback: String,
     /// Each peer's ports: the peer port and, when peers share an address, the client-facing ports.
     ports: Vec<[u16; 3]>,
-    /// The binary that each peer will run when it next starts.
-    binaries: Vec<PathBuf>,
+    /// The binary that the peers run unless they are upgraded.
+    binary: PathBuf,
+    is_upgraded: [bool; PEERS],
     peers: Vec<Option<Server>>,
 }
 
@@ -47,8 +49,12 @@ enum Fault {
     CutOff,
     /// All messages from the faulty peer to the peer with the given index are lost.
     Deaf(usize),
-    /// The peer is shut down gracefully, and restarts with the binary under test.
+    /// The peer is shut down gracefully, and restarts as the next release.
     Upgrade,
+    /// The peer is killed, and restarts as the previous release.
+    RollBack,
+    /// The upgrade is finalised, and the peer is killed as soon as that has begun.
+    Finalize,
 }
 
 impl Cell {
@@ -64,8 +70,8 @@ impl Cell {
             })
             .collect();
         let peers = (0..PEERS).map(|_| None).collect();
-        let (ground, binaries) = (Ground::new(), vec![binary.to_owned(); PEERS]);
-        let mut cell = Cell { ground, nets, loopback, ports, binaries, peers };
+        let (ground, binary, is_upgraded) = (Ground::new(), binary.to_owned(), [false; PEERS]);
+        let mut cell = Cell { ground, nets, loopback, ports, binary, is_upgraded, peers };
         for peer in 0..PEERS {
             cell.boot(peer);
         }
@@ -114,12 +120,15 @@ impl Cell {
         }
         flags.push("--open".to_owned());
         let flags: Vec<&str> = flags.iter().map(String::as_str).collect();
-        let mut command = match &self.nets {
+        let mut command = without_settings(match &self.nets {
             Some(nets) => nets.within(peer),
             None => Command::new("env"),
+        });
+        match self.is_upgraded[peer] {
+            true => command.arg(UNDER_TEST).env(next::VARIABLE, "1"),
+            false => command.arg(&self.binary),
         };
-        command.arg(&self.binaries[peer]);
-        let server = self.ground.start_as(without_settings(command), HOSTS[peer], None, &flags).server;
+        let server = self.ground.start_as(command, HOSTS[peer], None, &flags).server;
         self.peers[peer] = Some(server);
     }
 
@@ -136,7 +145,15 @@ impl Cell {
 
     fn begin(&mut self, peer: usize, fault: Fault) {
         match fault {
-            Fault::Kill => self.peers[peer].take().unwrap().kill(),
+            Fault::Kill | Fault::RollBack => self.peers[peer].take().unwrap().kill(),
+            Fault::Finalize => {
+                let server = self.peers[peer].take().unwrap();
+                within(|| {
+                    (ask(&server.admin, "POST", "/admin/upgrade/finalize", &[], b"").status == 200)
+                        .then_some(())
+                });
+                server.kill();
+            }
             Fault::Restart | Fault::Upgrade => self.peers[peer].take().unwrap().stop(),
             Fault::Pause => self.signal(peer, Signal::STOP),
             Fault::CutOff => self.nets.as_ref().unwrap().cut(peer, true),
@@ -147,9 +164,14 @@ impl Cell {
     fn end(&mut self, peer: usize, fault: Fault) {
         match fault {
             Fault::Kill | Fault::Restart => self.boot(peer),
-            Fault::Upgrade => {
-                self.binaries[peer] = UNDER_TEST.into();
+            Fault::Upgrade | Fault::RollBack => {
+                self.is_upgraded[peer] = fault == Fault::Upgrade;
                 self.boot(peer);
+            }
+            Fault::Finalize => {
+                self.boot(peer);
+                let status = || said(&run(&["status", "--url", &self.server(peer).admin_url()]));
+                within(|| status().contains(&format!("\ncell version {}", next::VERSION)).then_some(()));
             }
             Fault::Pause => self.signal(peer, Signal::CONT),
             Fault::CutOff => self.nets.as_ref().unwrap().cut(peer, false),
@@ -169,28 +191,27 @@ impl Cell {
     }
 }
 
-/// Injects a series of faults into a cell. If `from` is set, starts the cell with that binary and
-/// performs a rolling upgrade.
-fn torture(cohorts: usize, default_seed: u64, from: Option<&Path>) {
-    let faults = match from {
-        Some(_) => PEERS as u64,
-        None => number_from_environment("SKEIN_FAULTS").unwrap_or(3),
-    };
+/// One round of a test: a fault and its peer, or `None` for a random choice.
+type Round = Option<(usize, Fault)>;
+
+fn random_rounds() -> Vec<Round> {
+    vec![None; number_from_environment("SKEIN_FAULTS").unwrap_or(3) as usize]
+}
+
+/// Injects a series of faults into a cell that starts with `binary`.
+fn torture(cohorts: usize, default_seed: u64, binary: &str, rounds: &[Round]) {
     let mut rng = Rng::of_run(default_seed);
-    let mut cell = Cell::start(cohorts, from.unwrap_or(Path::new(UNDER_TEST)));
+    let mut cell = Cell::start(cohorts, Path::new(binary));
     let doors: Vec<String> = (0..PEERS).map(|peer| cell.server(peer).http.clone()).collect();
     let load =
         Load { value_bytes_max: 2000, of_a_cell: true, several_cohorts: 1 < cohorts, ..Load::default() };
     load.may_remove.store(true, Ordering::SeqCst);
     let mut ledger = Ledger { times_may_meet: 1 < cohorts, ..Ledger::default() };
-    for round in 0..faults {
-        let (peer, fault) = match from {
-            Some(_) => (round as usize, Fault::Upgrade),
-            None => {
-                let peer = rng.below(PEERS as u64) as usize;
-                (peer, cell.draw(peer, &mut rng))
-            }
-        };
+    for (round, planned) in rounds.iter().enumerate() {
+        let (peer, fault) = planned.unwrap_or_else(|| {
+            let peer = rng.below(PEERS as u64) as usize;
+            (peer, cell.draw(peer, &mut rng))
+        });
         load.stop.store(false, Ordering::SeqCst);
         let acknowledged = || load.acknowledged.load(Ordering::Relaxed);
         let more = |count: u64| {
@@ -209,7 +230,7 @@ fn torture(cohorts: usize, default_seed: u64, from: Option<&Path>) {
             let before = acknowledged();
             // Two of three peers are a majority, so writes continue without the third.
             more(50);
-            std::thread::sleep(Duration::from_millis(rng.below(4000)));
+            std::thread::sleep(Duration::from_millis(rng.below(if planned.is_some() { 200 } else { 4000 })));
             let during = acknowledged() - before;
             cell.end(peer, fault);
             more(50);
@@ -235,32 +256,41 @@ fn torture(cohorts: usize, default_seed: u64, from: Option<&Path>) {
         let complaints = server.complaints();
         assert!(!complaints.contains("panicked"), "{complaints}");
         server.stop();
-        assert_healthy(&cell.dir(peer));
+        if cell.is_upgraded[peer] {
+            let [old, new] = [Command::new(binary), next_release()]
+                .map(|mut it| it.arg("doctor").arg(cell.dir(peer)).output().unwrap());
+            assert_eq!(
+                [old.status.code(), new.status.code()],
+                [Some(7), Some(0)],
+                "{}{}",
+                said(&old),
+                said(&new)
+            );
+        } else {
+            assert_healthy(&cell.dir(peer));
+        }
     }
 }
 
 #[test]
 #[ignore = "takes ten seconds or more; .ci/run includes it"]
 fn a_cell_of_three_goes_on_and_loses_nothing_whichever_peer_falls_out() {
-    torture(1, 20_261_123, None);
+    torture(1, 20_261_123, UNDER_TEST, &random_rounds());
 }
 
 #[test]
 #[ignore = "takes ten seconds or more; .ci/run includes it"]
 fn four_cohorts_on_three_peers_lose_nothing_whichever_peer_falls_out() {
-    torture(4, 20_261_124, None);
+    torture(4, 20_261_124, UNDER_TEST, &random_rounds());
 }
 
 #[test]
-fn peers_upgraded_one_after_the_other_lose_nothing() {
-    let Some(from) = std::env::var_os("SKEIN_UPGRADE_FROM") else {
-        skip("earlier-release", "SKEIN_UPGRADE_FROM names no binary to upgrade from");
-        return;
-    };
-    let bytes = |binary: &Path| std::fs::read(binary).unwrap();
-    let same = bytes(Path::new(&from)) == bytes(Path::new(env!("CARGO_BIN_EXE_skein")));
-    assert!(!same, "SKEIN_UPGRADE_FROM names the binary that is to be upgraded to");
-    for (cohorts, seed) in [(1, 20_261_221), (4, 20_261_222)] {
-        torture(cohorts, seed, Some(Path::new(&from)));
-    }
+#[ignore = "takes ten seconds or more; .ci/run includes it"]
+fn an_upgrade_with_a_rollback_and_a_finalisation_loses_nothing() {
+    let from = std::env::var("SKEIN_UPGRADE_FROM").unwrap_or_else(|_| UNDER_TEST.to_owned());
+    let [upgrade, roll_back, finalize] =
+        [Fault::Upgrade, Fault::RollBack, Fault::Finalize].map(|fault| move |peer| Some((peer, fault)));
+    let trial = [upgrade(0), upgrade(1), roll_back(0), None];
+    let completion = [upgrade(0), upgrade(2), finalize(0), Some((1, Fault::Kill))];
+    torture(2, 20_261_222, &from, &[trial, completion].concat());
 }

@@ -53,6 +53,7 @@ async fn open(inner: &Arc<Inner>, group: RaftGroupId) -> Result<Cohort, String> 
     let nth = inner.opened.fetch_add(1, Ordering::Relaxed);
     let clock = machine.clock.clone();
     let options = CohortOptions {
+        versions: Default::default(),
         group,
         me: me(inner),
         founder: locked(&inner.board).is_founder(group.0 as usize - 1, me(inner)),

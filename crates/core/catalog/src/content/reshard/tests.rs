@@ -21,6 +21,7 @@ impl Replica {
     fn bootstrapped(cohorts: &[&[u64]]) -> Replica {
         let mut replica = Replica(Content::default(), 0);
         let bootstrap = Bootstrap {
+            cell_version: Default::default(),
             bootstrap_id: BootstrapId(7),
             cohorts: targets(cohorts),
             atlas_version: 1,

@@ -125,3 +125,12 @@ impl DriveTable {
         at(&entry.path).or_else(|why| self.drives.values().find_map(|it| at(&it.path).ok()).ok_or(why))
     }
 }
+
+#[cfg(test)]
+skein_testkit::golden_layout!(golden_drives_file, TABLE.format, DriveTable);
+
+#[cfg(test)]
+skein_testkit::golden_layout!(golden_drive_label, LABEL.format, DriveLabel);
+
+#[cfg(test)]
+skein_testkit::golden_layout!(golden_recovery_file, RECOVERY.format, RecoveryCopy);

@@ -112,9 +112,10 @@ impl FoundDrive {
         let label = label.ok_or("the directory is not one of a server's additional drives")?;
         let copy =
             RecoveryCopy::read(&*disk).and_then(|copy| Ok(copy.zip(file::read(&*disk, RECOVERY_CATALOG)?)));
-        // Fail on an I/O error instead of skipping the file, because it may be the newest recovery
-        // copy.
-        if let Err(error @ FileError::Io { .. }) = &copy {
+        // Skip only a damaged file. Any other may be the newest recovery copy.
+        if let Err(error) = &copy
+            && !matches!(error, FileError::Damaged { .. })
+        {
             return Err(in_words(error));
         }
         let copy = copy.ok().flatten();

@@ -107,6 +107,9 @@ pub(crate) fn fuzz(bytes: &[u8]) {
 }
 
 #[cfg(test)]
+skein_testkit::golden_layout!(golden_gossip_file, KIND.format, Memory);
+
+#[cfg(test)]
 mod tests {
     use super::*;
 

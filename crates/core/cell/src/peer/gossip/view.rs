@@ -8,7 +8,7 @@ use skein_api::peer_names;
 use skein_api::status::{FactValue, Health};
 use skein_gossip::GossipNode;
 use skein_gossip::health::State;
-use skein_model::HostId;
+use skein_model::{CellVersion, HostId};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -27,6 +27,8 @@ pub(crate) struct PeerFacts {
     pub(crate) http: Option<String>,
     /// The release that the peer is running.
     pub(crate) build: Option<String>,
+    /// The newest cell version that the peer supports.
+    pub(crate) supported_version: Option<CellVersion>,
     /// Whether the peer is draining or about to stop.
     pub(crate) draining: bool,
     /// Whether the peer leads a cohort only when no other peer can.
@@ -51,6 +53,7 @@ impl PeerFacts {
             addr,
             http: None,
             build: None,
+            supported_version: None,
             draining: false,
             leads_last: false,
             seen: None,
@@ -145,6 +148,7 @@ impl View {
             addr: record.addr.into(),
             http: text(fact::HTTP).map(str::to_owned),
             build: text(fact::BUILD).map(str::to_owned),
+            supported_version: text(fact::VERSION).and_then(|it| it.parse().ok()),
             draining: text(fact::DRAIN) == Some("1"),
             leads_last: text(fact::LEADS_LAST) == Some("1"),
             seen: text(fact::SEEN).and_then(|text| text.parse().ok()),

@@ -13,6 +13,7 @@ use skein_catalog::{CatalogLink as _, CatalogState};
 use skein_cohort::two_phase::TxQuery;
 use skein_cohort::{Cohort, MemoryTables, Outcome, Read, RequestError};
 use skein_model::probe::{self, Probe};
+use skein_model::version::next;
 use skein_model::{Backoff, HostId, RaftGroupId, Slice, TableId, TxClock, TxId};
 use skein_storage::rows::{ChunkBudget, ScanPosition, ScanRow, ScanSpec};
 use skein_transport::CallError;
@@ -313,6 +314,7 @@ impl Router {
             Ok(body) => body,
             Err(error) => return Attempt::NotDone(error.to_string()),
         };
+        let body = next::wrap(&self.client.versions, body);
         match self.client.request(host, Service::Rows, body, deadline).await {
             Ok(reply) => {
                 match wire::decode::<Result<RowResponse, RequestError>>("row response", &reply) {
@@ -531,9 +533,9 @@ pub(crate) fn attempt(error: RequestError, host: HostId) -> Attempt<RowResponse>
         RequestError::Unknown { why, .. } => Attempt::Ambiguous(why),
         // The outcome is ambiguous: the replica failed at an unknown point in the request, which
         // the remaining replicas may still complete.
-        RequestError::Damaged { detail } | RequestError::DiskFailed { detail } => {
-            Attempt::Ambiguous(format!("{host}: {detail}"))
-        }
+        RequestError::Damaged { detail }
+        | RequestError::DiskFailed { detail }
+        | RequestError::UnsupportedFormat { detail } => Attempt::Ambiguous(format!("{host}: {detail}")),
         // No other leader would respond differently.
         RequestError::RowsLocked
         | RequestError::Gone { .. }

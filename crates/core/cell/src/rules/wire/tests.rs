@@ -2,6 +2,7 @@ use super::*;
 use proptest::prelude::*;
 use skein_cohort::RequestError;
 use skein_model::{FutureTime, Pick, Refusal};
+use skein_testkit::golden;
 
 fn round<T: Serialize + DeserializeOwned>(message: &T) -> T {
     decode("message", &encode(message).unwrap()).unwrap()
@@ -162,4 +163,11 @@ proptest! {
             prop_assert_eq!(round(&response), response);
         }
     }
+}
+
+#[test]
+fn golden_row_requests() {
+    let encode = |request: &RowRequest| encode(request).unwrap();
+    let (format, requests) = (skein_model::CellVersion::CURRENT, wants().prop_map(|it| encode(&it)));
+    golden::check_samples("row_requests", format, requests, |it| decode("request", &it), encode);
 }

@@ -12,6 +12,7 @@ use crate::rules::error::RequestError;
 use crate::rules::two_phase::TxState;
 use bytes::Bytes;
 use skein_model::probe::{self, Probe};
+use skein_model::version::next;
 use skein_model::{Origin, Transaction, TxClock, TxId};
 use skein_storage::log::{InlineWrite, Reservation};
 use std::collections::VecDeque;
@@ -92,6 +93,7 @@ impl Proposer {
         self.state.leadership = Some(leadership);
         if let Some((bytes, report, is_released)) = proposal {
             let turn = if self.is_for_one_client() { self.log.turn() } else { None };
+            let bytes = next::wrap(&self.shared.versions, bytes);
             self.group.propose(bytes, term, move |fate| report.finish(fate));
             if is_released {
                 self.shared.released.notify_waiters();

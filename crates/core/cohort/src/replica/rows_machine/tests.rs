@@ -17,7 +17,14 @@ fn machine_on(engine: Arc<MemEngine>) -> RowsMachine {
 fn machine_with(engine: Arc<MemEngine>, drives: MemDrives) -> RowsMachine {
     let pins = crate::replica::pins::Pins::new(crate::KEPT_FOR);
     let (rows, scans) = (Rows::open(engine).unwrap(), Arc::new(Semaphore::new(1)));
-    let shared = Arc::new(Shared::new(Arc::new(|| 0), rows, scans, ChangeLogs::new(1 << 20), pins));
+    let shared = Arc::new(Shared::new(
+        Arc::new(|| 0),
+        rows,
+        scans,
+        ChangeLogs::new(1 << 20),
+        pins,
+        Default::default(),
+    ));
     RowsMachine::open(RaftGroupId(1), 99, Arc::new(drives), shared).unwrap()
 }
 

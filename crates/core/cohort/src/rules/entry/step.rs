@@ -225,6 +225,7 @@ mod tests {
     use proptest::prelude::*;
     use skein_model::access::UserNumber;
     use skein_model::{ContentType, Value, VersionInfo};
+    use skein_testkit::golden;
 
     fn held() -> impl Strategy<Value = Intent> {
         let key = || proptest::collection::vec(any::<u8>(), 0..20).prop_map(Bytes::from);
@@ -305,5 +306,16 @@ mod tests {
         fn any_bytes_are_a_held_attempt_or_refused(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
             let _ = Intent::decode(Bytes::from(bytes));
         }
+    }
+
+    #[test]
+    fn golden_steps() {
+        let encode = |step: &Step| {
+            let mut out = BytesMut::new();
+            encode_step(&mut out, step);
+            out.freeze()
+        };
+        let (format, steps) = (crate::rules::entry::ENTRY_VERSION, step().prop_map(|it| encode(&it)));
+        golden::check_samples("transaction_steps", format, steps, |it| decode_step(&mut Reader(it)), encode);
     }
 }

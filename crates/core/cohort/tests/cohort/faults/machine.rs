@@ -186,6 +186,7 @@ impl Machine {
     pub async fn try_start_with(&self, log: Log) -> Result<Cohort, RequestError> {
         let (wall, no_room) = (self.wall.clone(), self.no_room.clone());
         let options = CohortOptions {
+            versions: Default::default(),
             group: RaftGroupId::FIRST,
             me: ME,
             founder: true,

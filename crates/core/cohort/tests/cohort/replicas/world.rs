@@ -156,6 +156,7 @@ impl World {
             now.saturating_add_signed(skew.load(Ordering::SeqCst))
         };
         let options = CohortOptions {
+            versions: Default::default(),
             group: RaftGroupId::FIRST,
             me: replica(number),
             founder: number <= self.founders,

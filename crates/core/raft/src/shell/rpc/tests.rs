@@ -4,6 +4,7 @@ use crate::peers::ReplicaAddr;
 use crate::types::{LeaderId, LogId, Payload};
 use proptest::prelude::*;
 use skein_model::{HostId, StoreId};
+use skein_testkit::golden;
 use std::fmt::Debug;
 
 const ENDPOINTS: Endpoints = Endpoints { from: 11, to: 12 };
@@ -160,4 +161,48 @@ fn entries_beyond_the_last_index_are_refused() {
     assert!(Message::decode(message(u64::MAX - 2)).is_ok());
     assert!(Message::decode(message(u64::MAX - 1)).is_err());
     assert!(Message::decode(message(u64::MAX)).is_err());
+}
+
+#[test]
+fn golden_messages() {
+    let id = |index| LogId { leader: LeaderId { term: 3, node: 4 }, index };
+    let (term, stamp, end, last) = (5, 6, 7, Some(id(8)));
+    let membership = Membership::of([(20, replica(42))].into());
+    let payloads =
+        [Payload::Blank, Payload::Command("command".into()), Payload::Membership(membership.clone())];
+    let entries = (9..).zip(payloads).map(|(index, it)| LogEntry::new(id(index), it)).collect();
+    let messages = [
+        Message::Append { term, stamp, committed: end, previous: last, entries },
+        Message::Heartbeat { term, stamp, committed: end },
+        Message::AppendAccepted { term, stamp, end, received: 9 },
+        Message::AppendRejected { term, at: 9, end },
+        Message::RequestVote { pre: true, term, last, transfer: false },
+        Message::VoteResponse { pre: false, term, asked: 9, granted: true },
+        Message::TimeoutNow { term, last: None },
+    ];
+    golden::check_values("raft_messages", VERSION, &messages, |it| it.encode(ENDPOINTS));
+
+    let lineage = || Lineage::of_terms(&[(1, 5), (3, 2)]);
+    let place = Place {
+        origin: Origin::Received,
+        last,
+        membership: StoredMembership { at: Some(id(2)), membership },
+    };
+    let install = Request::Install(Install { term, place, lineage: lineage(), snapshot: 13, bytes: 14 });
+    let fetch = Request::Fetch(Fetch { snapshot: 13, position: "here".into() });
+    let requests = [install, fetch, Request::Who, Request::MayEnd, Request::MayRebuild];
+    golden::check_values("raft_requests", VERSION, &requests, |it| it.encode(ENDPOINTS));
+
+    let responses = [
+        RebuildResponse::NotNow.encode(),
+        RebuildResponse::Yes(lineage()).encode(),
+        RebuildResponse::Stopped.encode(),
+        Presence { replica_id: 1, stays: true }.encode(),
+        encode_may_end(&Some(lineage())),
+        Installing::Working { bytes: 1, rows: 2 }.encode(),
+        Installing::Done.encode(),
+        Installing::Failed { why: "no room".into() }.encode(),
+        Piece::Chunk { bytes: "rows".into(), next: "next".into() }.encode(13, b"here"),
+    ];
+    golden::check_values("raft_responses", VERSION, &responses, Bytes::clone);
 }

@@ -71,6 +71,7 @@ fn file_error(path: &Path, error: FileError) -> EngineError {
     match error {
         FileError::Io { verb, source, .. } => io_error(verb, path, source),
         FileError::Damaged { detail, .. } => damaged(path, &detail),
+        FileError::NeedsRelease { .. } => io_error("open", path, std::io::Error::other(error)),
         FileError::UnsupportedFormat { found, known, .. } => {
             EngineError::UnsupportedFormat { what: shown(path), found, supported: known }
         }

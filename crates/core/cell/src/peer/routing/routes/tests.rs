@@ -18,6 +18,7 @@ fn routes(opened: &[u32]) -> Routes {
         content.state.clone()
     };
     apply(Command::Bootstrap(Bootstrap {
+        cell_version: Default::default(),
         bootstrap_id: BootstrapId(7),
         cohorts: targets(&[1, 2]),
         atlas_version: 1,

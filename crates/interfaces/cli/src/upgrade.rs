@@ -1,0 +1,81 @@
+//! `skein upgrade finalize`: completes a rolling upgrade.
+
+use crate::admin::{connection, parse, request};
+use crate::args::AdminArgs;
+use crate::client::Call;
+use crate::error::{CliError, Exit};
+use crate::output::{self, confirmed};
+use crate::status::fetch;
+use clap::{Args, Subcommand};
+use http::Method;
+use skein_api::operating::upgrade_progress;
+use skein_api::status::Finalization;
+use std::time::Duration;
+use tokio::time::{Instant, sleep};
+
+/// How long the command waits for all peers to confirm the version.
+const TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Arguments of `skein upgrade`.
+#[derive(Debug, Args)]
+pub struct UpgradeArgs {
+    /// The server to connect to.
+    #[command(flatten)]
+    pub admin: AdminArgs,
+    /// The subcommand.
+    #[command(subcommand)]
+    pub verb: UpgradeVerb,
+}
+
+/// The subcommands of `skein upgrade`.
+#[derive(Debug, Subcommand)]
+pub enum UpgradeVerb {
+    /// Enable the formats of the release that all peers run; this cannot be undone
+    #[command(alias = "finalise")]
+    Finalize {
+        /// Do not ask for confirmation
+        #[arg(long, short)]
+        yes: bool,
+    },
+}
+
+/// Runs `skein upgrade`.
+pub async fn run(
+    UpgradeArgs { admin, verb: UpgradeVerb::Finalize { yes } }: UpgradeArgs,
+) -> Result<Exit, CliError> {
+    let what = "cannot finalise the upgrade";
+    let mut server = connection(&admin, what)?;
+    if !yes {
+        output::out(
+            "After finalisation, the previous release cannot open this cell's directories or new backups.",
+        );
+        if !confirmed()? {
+            output::out("nothing changed");
+            return Ok(Exit::Done);
+        }
+    }
+    let response =
+        request(&mut server, &admin, what, Call::new(Method::POST, "/admin/upgrade/finalize")).await?;
+    let Finalization { from, to } = parse(&response, what)?;
+    if from == to {
+        output::out(format_args!("the cell version is already {to}; nothing changed"));
+        return Ok(Exit::Done);
+    }
+    let (what, deadline) =
+        ("finalisation has started, but is not known to be complete", Instant::now() + TIMEOUT);
+    loop {
+        let status = fetch(&mut server, &admin, what).await?;
+        if Some(to) <= status.catalog.cell_version {
+            output::out(format_args!("finalised: the cell version is now {to}"));
+            return Ok(Exit::Done);
+        }
+        if deadline <= Instant::now() {
+            return Err(CliError::new(Exit::Failed, what)
+                .because(
+                    upgrade_progress(&status).unwrap_or_else(|| "this peer's catalog is stale".to_owned()),
+                )
+                .next(format!("run Skein {to} on every peer; finalisation then completes automatically")));
+        }
+        sleep(Duration::from_millis(200)).await;
+    }
+}

@@ -32,6 +32,7 @@ install_tools() {
       echo "cannot install ${packages[*]}"
   fi
   from_conda ci cargo-deny=0.19.0 garage=2.2.0 prometheus=2.34.0
+  from_conda workflow actionlint=1.7.12
   # A second compiler, only for the WebAssembly example. It needs no rustup.
   from_conda wasm --no-deps rust=1.96.0 "rust-std-$(rustc --print host-tuple)=1.96.0" rust-std-wasm32-unknown-unknown=1.96.0
   # playwright-core drives the browser, and the issuer is an OpenID Connect server.

@@ -22,6 +22,7 @@ import time
 import zipfile
 from dataclasses import dataclass
 from pathlib import Path
+from types import SimpleNamespace
 from urllib.parse import quote
 
 DIST = Path(__file__).resolve().parent
@@ -111,9 +112,8 @@ class Binary:
         return Binary(path, *names, (2, glibc), "libgcc_s" in needs)
 
 
-def linked_crates(binaries):
-    """Returns Cargo's metadata for each third-party crate in the binaries."""
-    targets = [f"{it.machine}-unknown-linux-gnu" for it in binaries]
+def linked_crates(targets):
+    """Returns Cargo's metadata for each third-party crate that is linked for these targets."""
     # The metadata's own graph also has the crates that only macros and test programs use.
     tree = run("cargo", "tree", "--locked", "--package=skein", "--edges=normal,no-proc-macro",
                "--prefix=none", *(f"--target={it}" for it in targets), cwd=ROOT)
@@ -159,7 +159,7 @@ def check_versions(version):
 class Release:
     """The content shared by all packages, with one build method per format."""
 
-    def __init__(self, binaries, work, out, maintainer):
+    def __init__(self, binaries, work, out, maintainer, has_macos):
         self.binaries, self.out, self.maintainer = binaries, out, maintainer
         skein = binaries[0].path
         self.version = run(skein, "--version").split()[1]
@@ -169,7 +169,8 @@ class Release:
         self.man_pages = files_in(work / "man")
         self.completions = {it: run(skein, "completions", it) for it in ("bash", "zsh", "fish")}
         self.licences = {name: (ROOT / name).read_text() for name in ("LICENSE-MIT", "LICENSE-APACHE")}
-        self.crates = linked_crates(binaries)
+        targets = [f"{it.machine}-unknown-linux-gnu" for it in binaries]
+        self.crates = linked_crates(targets + ["aarch64-apple-darwin"] * has_macos)
         self.licences["THIRD-PARTY-LICENSES"] = third_party_licences(self.crates)
 
     def put_licences(self, folder):
@@ -203,11 +204,17 @@ class Release:
         put(root / units / "skein@.service", unit)
         put(root / "etc/skein/skein.toml", DIST / "systemd/skein.toml")
 
-    def archive(self, stage, binary):
-        name = f"skein-{self.version}-{binary.machine}-linux"
+    def archive(self, stage, binary, system="linux"):
+        name = f"skein-{self.version}-{binary.machine}-{system}"
         self.put_program(stage / name, binary)
         self.put_licences(stage / name / "share/doc/skein")
         self.tar(f"{name}.tar.gz", stage)
+
+    def macos_archive(self, stage, path):
+        # The Mach-O magic number and CPU type. Stripping the file would invalidate its signature.
+        if not path.is_file() or path.read_bytes()[:8] != bytes.fromhex("cffaedfe0c000001"):
+            fail(f"cannot package {path}", "it is not a macOS binary for 64-bit Arm", "build one on a Mac")
+        self.archive(stage, SimpleNamespace(path=path, machine="aarch64"), "macos")
 
     def container(self, stage, binary):
         """Writes a build context for `docker build -`."""
@@ -369,6 +376,7 @@ def main():
     parser.add_argument("--format", choices=FORMATS, action="append", help="build only this format; may be repeated")
     parser.add_argument("--maintainer", default="Skein maintainers <maintainers@skein.example>",
                         help="name and address for the .deb")
+    parser.add_argument("--macos", type=Path, metavar="BINARY", help="also build an archive of this macOS binary")
     args = parser.parse_args()
     formats = {name: FORMATS[name] for name in args.format or FORMATS}
     tools = {"cargo", "strip", "readelf", "sha256sum", *formats.values()} - {None}
@@ -380,7 +388,9 @@ def main():
         work = Path(folder)
         (work / "out").mkdir()
         binaries = [Binary.read(path, work) for path in args.binary or [compile_server()]]
-        release = Release(binaries, work, work / "out", args.maintainer)
+        release = Release(binaries, work, work / "out", args.maintainer, bool(args.macos))
+        if args.macos:
+            release.macos_archive(work / "macos", args.macos)
         for name in formats:
             if name not in BINARY_FORMATS:
                 getattr(release, name)(work / name)

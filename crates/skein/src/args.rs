@@ -97,7 +97,10 @@ pub enum Command {
     #[command(after_help = peers::FORGET_HELP)]
     Forget(ForgetArgs),
     /// Complete a rolling upgrade, after all peers have restarted with the new release
-    #[command(after_help = "Example:\n  skein status\n  skein upgrade finalize")]
+    #[command(
+        after_help = "`skein status` shows the progress of an upgrade. To roll back before finalisation, \
+        restart the peers with the old binary.\n\nExample:\n  skein upgrade finalize"
+    )]
     Upgrade(skein_cli::upgrade::UpgradeArgs),
     /// Make a cell available again after a majority of replicas is lost; may lose writes
     #[command(after_help = peers::RECOVER_HELP)]

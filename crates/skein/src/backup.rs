@@ -72,6 +72,8 @@ pub fn cannot(what: &str) -> impl Fn(BackupError) -> CliError {
         let trouble = |exit| CliError::new(exit, format!("cannot {what}")).because(&error);
         match error {
             BackupError::Config(_) | BackupError::Foreign(_) => trouble(Exit::Config),
+            BackupError::OtherRelease(_) => trouble(Exit::WrongDirectory)
+                .next("`skein backup list TARGET` shows what this release can restore"),
             BackupError::WrongTarget { .. } => trouble(Exit::Config).next(
                 "specify a directory that you can access, or s3://BUCKET/PREFIX\nthe S3 endpoint, region \
                  and credentials are read from AWS_ENDPOINT_URL, AWS_REGION,\nAWS_ACCESS_KEY_ID and \
@@ -296,7 +298,10 @@ fn restorable(timeline: &Timeline) -> Report {
 
 async fn list(args: &RepositoryArgs) -> Result<Report, BackupError> {
     let repository = find(args).await?;
-    let timeline = repository.timeline().await?;
+    let (timeline, unreadable) = repository.readable(&repository.timeline().await?).await?;
+    if let Some(why) = unreadable {
+        output::err(format_args!("warning: the newest backups are not listed: {why}"));
+    }
     let backups: Vec<Manifest> = repository
         .manifests(timeline.without_archive().filter(|id| !timeline.damaged().contains(id)).collect())
         .await

@@ -127,6 +127,9 @@ pub fn run(args: &DoctorArgs) -> Result<Exit, CliError> {
     }
     let verdict = match exit {
         Exit::Done => format!("{} is healthy", dir.display()),
+        Exit::Damaged if parts.iter().all(|(name, it)| *name == "version" || it.damage.is_empty()) => {
+            format!("only the version file of {} is damaged; it can be recreated", dir.display())
+        }
         Exit::Damaged => {
             let count: usize = parts.iter().map(|(_, finding)| finding.damage.len()).sum();
             format!(

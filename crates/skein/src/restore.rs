@@ -141,6 +141,12 @@ fn into_directory(repository: &RepositoryArgs, choices: Choices<'_>, dir: &Path)
     let apps: Vec<String> = apps.into_iter().flat_map(|it| it.apps.into_keys()).collect();
     let has_users = settings.users.is_some() && !choices.without.contains(&CellPart::Users);
     let users = if has_users { "the users and tokens from the newest backup" } else { "no users" };
+    if has_users && snapshot.has_unreadable_successors {
+        output::err(
+            "warning: this release cannot read the backups taken after the upgrade. Tokens and permissions \
+             that were revoked since then will be valid again; check them with `skein user list`",
+        );
+    }
     let (identity, rows) = fill(runtime, &snapshot, choices, dir)?;
     let (cell, host) = (identity.cell.to_string(), identity.host.to_string());
     let mut text = format!(

@@ -696,6 +696,9 @@ fn cannot_open(dir: &Path, error: &OpenError) -> CliError {
         });
     }
     match exit {
+        Exit::Damaged if is_about_version_file(error) => trouble.next(format!(
+            "the file holds no data; delete {dir}/version, and start the release that ran last"
+        )),
         Exit::Damaged if matches!(error, OpenError::DriveTable(_)) => trouble.next(format!(
             "each additional drive has a copy of the file; to restore it, run `skein drive \
                 recover DRIVE {dir}`"
@@ -708,6 +711,13 @@ fn cannot_open(dir: &Path, error: &OpenError) -> CliError {
         Exit::Config => trouble,
         _ => trouble.next(format!("check the permissions and free space of {dir}, then start again")),
     }
+}
+
+fn is_about_version_file(error: &OpenError) -> bool {
+    let OpenError::Catalog(OpenCatalogError::File(FileError::Damaged { file, .. })) = error else {
+        return false;
+    };
+    Path::new(file).ends_with(skein_catalog::file::version::NAME)
 }
 
 /// The exit code for a log error.

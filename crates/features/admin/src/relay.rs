@@ -141,7 +141,7 @@ async fn ask_until<T: DeserializeOwned>(
 ) -> HttpResult<T> {
     let unreadable = |why: serde_json::Error| {
         let detail =
-            format!("Cannot parse the response from {host}: {why}. Run the same release on all peers.");
+            format!("Cannot parse the response from {host}: {why}. Upgrade the older of the two peers.");
         Problem::new(Kind::Internal, detail)
     };
     if host == view.host() {
@@ -179,7 +179,7 @@ async fn run_relayed(state: &Weak<State>, body: &[u8]) -> HttpResult<Value> {
         state.upgrade().ok_or_else(|| Problem::new(Kind::ShuttingDown, "The target peer is stopping."))?;
     let Relayed { request, user, from, access } = serde_json::from_slice(body).map_err(|why| {
         Problem::bad_request(format!(
-            "The target peer does not recognise the request: {why}. Run the same release on all peers."
+            "The target peer does not recognise the request: {why}. Upgrade the older of the two peers."
         ))
     })?;
     let principal = Principal::internal(&user);
@@ -209,3 +209,13 @@ async fn ask_server(view: &View<'_>, host: HostId, body: Bytes, deadline: Instan
     };
     Err(Problem::new(Kind::PeerUnreachable, format!("The peer {detail} /admin/status shows its health.")))
 }
+
+#[cfg(test)]
+skein_testkit::golden_layout!(
+    golden_admin_json,
+    skein_model::CellVersion::CURRENT,
+    Relayed,
+    RelayedProblem,
+    monitor::stats::PeerStats,
+    skein_api::operating::Balancing
+);

@@ -98,9 +98,11 @@ impl Job<'_> {
     /// Finds a consistent cut of the current state.
     pub async fn cut(&self) -> Result<Cut, BackupError> {
         match self.ask(Request::Cut).await? {
-            Response::Cut(Cut { cell_version, .. }) if CellVersion::supported() < cell_version => Err(
-                BackupError::Config(format!("the cell has been upgraded; use Skein {cell_version} or later")),
-            ),
+            Response::Cut(Cut { cell_version, .. }) if CellVersion::supported() < cell_version => {
+                Err(BackupError::OtherRelease(format!(
+                    "the cell has been upgraded; use Skein {cell_version} or later"
+                )))
+            }
             Response::Cut(cut) => Ok(cut),
             _ => Err(odd_answer()),
         }

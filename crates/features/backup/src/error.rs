@@ -5,9 +5,12 @@ use crate::source::SourceError;
 /// Why a job failed. Existing backups are unchanged.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum BackupError {
-    /// The key, the format or the choice of cell is wrong. The message includes the remedy.
+    /// The key or the choice of cell is wrong. The message includes the remedy.
     #[error("{0}")]
     Config(String),
+    /// The backup is intact, but needs another release. The message names it.
+    #[error("{0}")]
+    OtherRelease(String),
     /// The target's address or configuration is invalid.
     #[error("cannot use {target} for backups: {why}")]
     WrongTarget {

@@ -236,7 +236,7 @@ fn check_header(file: &str, line: &str, key: Option<&Key>) -> Result<(), BackupE
         _ => return Err(damaged()),
     };
     let this = supported.release();
-    Err(BackupError::Config(format!(
+    Err(BackupError::OtherRelease(format!(
         "{file} was written by {writer}, and this is Skein {this}; use {remedy}"
     )))
 }

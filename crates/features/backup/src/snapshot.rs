@@ -33,6 +33,8 @@ pub struct Snapshot {
     /// The users and schedule from the newest readable backup, so that restoring an earlier state
     /// does not reinstate revoked tokens.
     pub settings: Settings,
+    /// Whether the newest backups need a later release, so that `settings` may be out of date.
+    pub has_unreadable_successors: bool,
 }
 
 impl Repository {
@@ -51,8 +53,10 @@ impl Repository {
             }
         })?;
         let chain = self.sound_chain(&timeline, covering).await?;
-        let settings = self.newest_settings(&timeline, &chain[0]).await?;
-        Ok(Snapshot { repository: self.clone(), chain, at, newest, settings })
+        let (readable, unreadable) = self.readable(&timeline).await?;
+        let has_unreadable_successors = unreadable.is_some();
+        let settings = self.newest_settings(&readable, &chain[0]).await?;
+        Ok(Snapshot { repository: self.clone(), chain, at, newest, settings, has_unreadable_successors })
     }
 
     /// The settings from the newest readable backup at or after `from`.

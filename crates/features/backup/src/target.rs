@@ -148,9 +148,14 @@ impl Target {
         }
         let all = cells.clone();
         for (cell, newest) in all.clone() {
-            if 1 < cells.len()
-                && let Some((from, at)) = self.of(&cell).manifest(newest).await?.cut.restored
-            {
+            if cells.len() == 1 {
+                break;
+            }
+            let restored = match self.of(&cell).manifest(newest).await {
+                Err(BackupError::OtherRelease(_)) => None,
+                manifest => manifest?.cut.restored,
+            };
+            if let Some((from, at)) = restored {
                 cells.retain(|cell, newest| *cell != from || at < newest.until);
             }
         }
@@ -238,6 +243,29 @@ impl Repository {
     /// Lists the backups.
     pub async fn timeline(&self) -> Result<Timeline, BackupError> {
         Ok(Timeline::with_damage(self.ids_in("backups").await?, self.ids_in("damaged").await?))
+    }
+
+    /// Removes the backups that need another release, and returns the error of one of them. They
+    /// are the newest ones, because a cell version never decreases.
+    pub async fn readable(
+        &self,
+        timeline: &Timeline,
+    ) -> Result<(Timeline, Option<BackupError>), BackupError> {
+        let (mut ids, mut why) = (Vec::from_iter(timeline.all().iter().copied()), None);
+        // A binary search that starts with the newest backup, which is usually readable.
+        let (mut readable, mut probe) = (0, ids.len().saturating_sub(1));
+        while readable < ids.len() {
+            match self.manifest(ids[probe]).await {
+                Err(error @ BackupError::OtherRelease(_)) => {
+                    ids.truncate(probe);
+                    why = Some(error);
+                }
+                Ok(_) | Err(BackupError::Damaged { .. }) => readable = probe + 1,
+                Err(error) => return Err(error),
+            }
+            probe = readable.midpoint(ids.len());
+        }
+        Ok((Timeline::with_damage(ids.into_iter().collect(), timeline.damaged().clone()), why))
     }
 
     /// Parses backup IDs from the file names in a folder.

@@ -46,9 +46,14 @@ pub async fn run(
     let what = "cannot finalise the upgrade";
     let mut server = connection(&admin, what)?;
     if !yes {
-        output::out(
-            "After finalisation, the previous release cannot open this cell's directories or new backups.",
-        );
+        let status = fetch(&mut server, &admin, what).await?;
+        let progress =
+            upgrade_progress(&status).unwrap_or_else(|| "no peer is known to run a new release".to_owned());
+        output::out(format_args!(
+            "cell {}: {progress}\nFinalisation cannot be undone. The previous release will not open this \
+             cell's directories or later backups.",
+            status.cell
+        ));
         if !confirmed()? {
             output::out("nothing changed");
             return Ok(Exit::Done);
@@ -58,7 +63,9 @@ pub async fn run(
         request(&mut server, &admin, what, Call::new(Method::POST, "/admin/upgrade/finalize")).await?;
     let Finalization { from, to } = parse(&response, what)?;
     if from == to {
-        output::out(format_args!("the cell version is already {to}; nothing changed"));
+        output::out(format_args!(
+            "the cell version is already {to}, and no peer runs a newer release; nothing changed"
+        ));
         return Ok(Exit::Done);
     }
     let (what, deadline) =

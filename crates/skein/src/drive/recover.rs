@@ -48,7 +48,7 @@ pub fn run(args: &DriveRecoverArgs) -> Result<Exit, CliError> {
     let unusable = |error: DataDirError| init::trouble(what(), &dir, &error);
     let without: Vec<PathBuf> = args.without.iter().map(|path| absolute(path)).collect();
     let found = DirectoryRecovery::find(&absolute(&args.drive), &without, locked_files).map_err(|why| {
-        refused(why).next("nothing changed; run the command again when all drives are available")
+        refused(why).next("nothing changed; run the command again when it can read all drives")
     })?;
     let (host, cell, store) = found.ids();
     if let Some(old) = found.last_directory().filter(|old| !is_same(old, &dir) && holds_store(old, store)) {

@@ -218,7 +218,7 @@ def check(archive):
     with Server("data", token=expected["root"]) as server:
         verify(server, expected, CURRENT + HISTORY)
         assert server.ok("POST", "/shop@secret", "0") == "open sesame"
-        assert server.send("PUT", "/shared/local", "1")[0] == 421
+        assert server.send("PUT", "/shared/local", "1")[0] == 409
         server.command("upgrade", "finalize", "--yes")
         server.command("table", "restore", "dropped")
         assert server.ok("GET", "/dropped/a") == 1

@@ -88,7 +88,9 @@ pub fn obstacles(survey: &VersionSurvey, version: CellVersion) -> Option<String>
         0 => String::new(),
         count => format!(", and {count} more hosts are not ready"),
     };
-    (!listed.is_empty()).then(|| {
-        format!("{listed}{more}; run Skein {version} on every peer, or remove lost peers with `skein forget`")
-    })
+    let remedy = match survey.values().any(Option::is_none) {
+        true => "start every peer with the new release, or run `skein forget` for a lost peer".to_owned(),
+        false => format!("restart every peer with Skein {version}"),
+    };
+    (!listed.is_empty()).then(|| format!("{listed}{more}; {remedy}"))
 }

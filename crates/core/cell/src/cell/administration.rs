@@ -72,10 +72,11 @@ impl Admin {
             let VersionRecord { active: from, required } = state.cell_version;
             let survey = self.peer.catalog.survey_versions(state.members.clone()).await;
             let to = survey.values().flatten().map(|it| it.supported).fold(required, Ord::max);
+            // A member that does not respond may be the only one with a new release.
+            if let Some(detail) = obstacles(&survey, to).filter(|_| from == to || required < to) {
+                return Err(Refusal::NotUpgraded { detail }.into());
+            }
             if required < to {
-                if let Some(detail) = obstacles(&survey, to) {
-                    return Err(Refusal::NotUpgraded { detail }.into());
-                }
                 // The survey of a large cell may have outlasted the deadline.
                 self.change_catalog(Command::RequireVersion(to), deadline.max(step_deadline())).await?;
             }

@@ -165,6 +165,12 @@ impl PeerState {
     }
 
     async fn survey(&self) -> Result<PeerSurvey, String> {
+        // Such a replica is intact, so no plan may discard it.
+        let cohorts = self.groups.all().into_iter().map(|(_, cohort)| cohort.status().failure);
+        let mut failures = cohorts.chain([self.catalog.group().failure()]).flatten();
+        if let Some(failure) = failures.find(|it| matches!(it, Failure::UnsupportedFormat(_))) {
+            return Err(format!("the peer must be upgraded first: {failure}"));
+        }
         let state = self.catalog_state();
         let report = |group, failure: Option<Failure>, summary, ceiling| {
             let noted = self.marks.distrust_of(group).map(|it| it.condition);

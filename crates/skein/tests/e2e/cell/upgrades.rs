@@ -1,8 +1,8 @@
 //! The commands and errors of a rolling upgrade. `torture/cell.rs` upgrades a cell under load.
 
 use crate::support::peers::{CELL, FIRST, Ground, HOSTS, Peer, THIRD, replicate, start_all};
-use crate::support::start::try_start;
-use crate::support::{next_release, run, said, skein, within};
+use crate::support::start::{Starting, try_start};
+use crate::support::{Server, get, next_release, run, said, skein, within};
 use skein_model::CellVersion;
 use skein_model::version::next;
 use std::path::Path;
@@ -41,7 +41,10 @@ fn an_upgrade_is_finalised_only_when_every_peer_runs_the_new_release() {
     peers.iter().for_each(|peer| shows(peer, &format!("cell version {NEW}")));
     assert_eq!(
         finalize(&peers[2]),
-        (Some(0), format!("the cell version is already {NEW}; nothing changed\n"))
+        (
+            Some(0),
+            format!("the cell version is already {NEW}, and no peer runs a newer release; nothing changed\n")
+        )
     );
     assert!(peers[0].command(&["audit"]).contains(&format!("finalised the upgrade to {NEW}")));
 
@@ -61,33 +64,51 @@ fn the_old_release_reads_directories_and_backups_until_the_upgrade_is_finalised(
     start(skein()).server.stop();
     let peer = start(next_release());
     peer.put("/table/1?key=a", "1");
-    assert!(back_up(next_release(), &peer, "before").status.success());
+    assert!(back_up(next_release(), &peer, "backups").status.success());
+    let listed = || run(&["backup", "list", &path("backups")]).stdout;
+    let old_backups = String::from_utf8(listed()).unwrap();
     peer.server.kill();
     let peer = start(skein());
     assert_eq!(peer.get("/table/1?key=a").text(), "1");
-    assert!(run(&["restore", &path("before"), &path("restored")]).status.success());
+    assert!(run(&["restore", &path("backups"), &path("restored")]).status.success());
     peer.server.stop();
 
     let peer = start(next_release());
     assert_eq!(finalize(&peer), (Some(0), format!("finalised: the cell version is now {NEW}\n")));
     peer.put("/table/1?key=a", "2");
     let remedy = format!("use Skein {NEW} or later");
-    assert!(said(&back_up(skein(), &peer, "after")).contains(&remedy));
-    assert!(back_up(next_release(), &peer, "after").status.success());
+    assert!(said(&back_up(skein(), &peer, "backups")).contains(&remedy));
+    assert!(back_up(next_release(), &peer, "backups").status.success());
     peer.server.kill();
 
-    let before = [FIRST, "after"].map(|name| listing(&ground.path(name)));
+    let before = [FIRST, "backups"].map(|name| listing(&ground.path(name)));
     let refused = try_start(&["--solo", "--init", "--cell", CELL], &ground.dir(FIRST)).err().unwrap();
     assert_eq!(refused.status.code(), Some(7));
     for text in [
         refused.said,
         said(&run(&["doctor", &path(FIRST)])),
-        said(&run(&["restore", &path("after"), &path("rejected")])),
-        said(&run(&["backup", "verify", &path("after")])),
+        said(&run(&["restore", &path("backups"), &path("rejected")])),
+        said(&run(&["backup", "verify", &path("backups")])),
     ] {
         let cause = format!("was written by Skein {NEW}.0, and this is Skein {OLD}.");
         assert!(text.contains(&cause) && text.contains(&remedy) && !text.contains("damaged"), "{text}");
     }
-    assert_eq!([FIRST, "after"].map(|name| listing(&ground.path(name))), before);
+    assert_eq!([FIRST, "backups"].map(|name| listing(&ground.path(name))), before);
+
+    // The earlier backup in the same target is the way back.
+    assert_eq!(listed(), old_backups.as_bytes());
+    let at = old_backups.split_whitespace().last().unwrap();
+    let restored = run(&["restore", &path("backups"), &path("rolled-back"), "--at", at]);
+    assert!(restored.status.success(), "{}", said(&restored));
+    assert_eq!(
+        get(&Server::start(&["--solo"], &ground.path("rolled-back")).http, "/table/1?key=a").body,
+        "1"
+    );
+
+    let version_file = ground.dir(FIRST).join("version");
+    std::fs::write(&version_file, "noise").unwrap();
+    let refused = Starting::spawn_as(next_release(), &["--solo"], &ground.dir(FIRST)).ready().err().unwrap();
+    assert!(refused.said.contains("the file holds no data; delete"), "{}", refused.said);
+    std::fs::remove_file(version_file).unwrap();
     assert_eq!(start(next_release()).get("/table/1?key=a").text(), "2");
 }

@@ -12,7 +12,7 @@ use crate::peer::state::PeerState;
 use crate::rules::drives::{DriveLabel, DriveTable, PRIMARY};
 use serde::{Deserialize, Serialize};
 use skein_catalog::file::{self, FileError, Saved};
-use skein_model::{CellId, HostId, RaftGroupId, ReplicaId, StoreId};
+use skein_model::{CellId, CellVersion, HostId, RaftGroupId, ReplicaId, StoreId};
 use skein_storage::blocking;
 use skein_storage::disk::Disk;
 use skein_storage::drives::{Drives, ReplicaRecord};
@@ -119,6 +119,10 @@ impl FoundDrive {
             return Err(in_words(error));
         }
         let copy = copy.ok().flatten();
+        let required = copy.as_ref().map(|(_, saved)| saved.content.state.cell_version.required);
+        if let Some(required) = required.filter(|it| CellVersion::supported() < *it) {
+            return Err(format!("its cell has been upgraded; use Skein {required} or later"));
+        }
         Ok(FoundDrive { path: path.to_owned(), disk, label, copy })
     }
 }

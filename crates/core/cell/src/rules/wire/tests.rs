@@ -171,3 +171,14 @@ fn golden_row_requests() {
     let (format, requests) = (skein_model::CellVersion::CURRENT, wants().prop_map(|it| encode(&it)));
     golden::check_samples("row_requests", format, requests, |it| decode("request", &it), encode);
 }
+
+#[test]
+fn golden_services() {
+    use Service::*;
+    let services =
+        [Group, Rows, Catalog, Status, Closed, Reclaim, Mark, Relay, Apps, Recovery, ReadyToLead, Etcd];
+    let format = skein_model::CellVersion::CURRENT;
+    golden::check_values("services", format, &services, |it| vec![*it as u8].into());
+    let envelope = Envelope { group: RaftGroupId(1), from: StoreId(2), to: StoreId(3) };
+    golden::check_values("envelope", format, &[envelope], |it| it.seal(b"body"));
+}

@@ -82,7 +82,7 @@ fn no_row_travels_between_different_releases_or_tables_with_different_ids() {
     put(&ams.http, "/carts/a", "1");
     // Simulate a cell that runs an incompatible release. The first byte of a message is its
     // protocol version.
-    let (old, why) = (stub(|_, _| (200, "\0\0".to_owned())), "run the same release of Skein in all cells");
+    let (old, why) = (stub(|_, _| (200, "\0\0".to_owned())), "upgrade the cell with the older release");
     let mut document = world.document();
     document["cells"]["ams"]["at"] = json!([format!("http://{old}")]);
     has(&ended(0, &world.group("osl", &["apply", &world.file(&document)])), &["warning", why]);

@@ -310,8 +310,12 @@ async fn serve(
     options.held = Some(lock.dir().clone());
     let held = lock.clone();
     options.owner = Some(Arc::new(move || held.check()));
-    options.suspend_clock = Some(Arc::new(suspended_for));
-    options.confirm_reads = config.confirm_reads;
+    options.suspend_clock = cfg_select! {
+        target_os = "linux" => Some(Arc::new(suspended_for)),
+        _ => None,
+    };
+    // A leader that cannot detect a suspension must not rely on its lease.
+    options.confirm_reads = config.confirm_reads || options.suspend_clock.is_none();
     options.lead_last = config.lead_last;
     options.name.clone_from(&config.name);
     options.solo = config.solo;
@@ -523,6 +527,7 @@ async fn stopped(mut stop: watch::Receiver<bool>) {
 /// The total time that this machine has spent suspended since boot, accurate to within
 /// microseconds. It is the difference between the clock that counts suspended time and the one that
 /// does not.
+#[cfg(target_os = "linux")]
 fn suspended_for() -> Duration {
     use rustix::time::{ClockId, Timespec, clock_gettime};
     let since = |Timespec { tv_sec, tv_nsec }| {

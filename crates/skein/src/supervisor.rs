@@ -1,11 +1,12 @@
 //! Readiness notification for the process supervisor: a ready file, and systemd's `sd_notify`
 //! protocol.
 
-use rustix::process::{Pid, Signal, getppid, set_parent_process_death_signal};
+use rustix::process::{Pid, getppid};
 use skein_cell::{Cell, Readiness};
 use skein_cli::error::{CliError, Exit};
 use std::io;
 use std::net::SocketAddr;
+#[cfg(target_os = "linux")]
 use std::os::linux::net::SocketAddrExt as _;
 use std::os::unix::net::{self, UnixDatagram};
 use std::path::PathBuf;
@@ -21,8 +22,9 @@ pub fn notify(state: &str) {
     let Some(name) = std::env::var_os(NOTIFY_SOCKET).filter(|name| !name.is_empty()) else { return };
     let send = || -> io::Result<usize> {
         let addr = match name.as_encoded_bytes().strip_prefix(b"@") {
+            #[cfg(target_os = "linux")]
             Some(name) => net::SocketAddr::from_abstract_name(name)?,
-            None => net::SocketAddr::from_pathname(&name)?,
+            _ => net::SocketAddr::from_pathname(&name)?,
         };
         let socket = UnixDatagram::unbound()?;
         socket.set_write_timeout(Some(Duration::from_secs(1)))?;
@@ -48,11 +50,22 @@ pub async fn notify_ready(cell: Cell, is_solo: bool) {
 }
 
 /// Asks the kernel to kill this process when its parent exits, even if this process is suspended at
-/// the time.
+/// the time. On other systems than Linux, a thread polls for the exit instead.
 pub fn die_with(parent: i32) -> Result<(), CliError> {
     let cannot = || CliError::new(Exit::Failed, format!("cannot run as a child of process {parent}"));
-    set_parent_process_death_signal(Some(Signal::KILL)).map_err(|e| cannot().because(e))?;
-    match getppid() == Pid::from_raw(parent.max(0)) {
+    let has_parent = move || getppid() == Pid::from_raw(parent.max(0));
+    #[cfg(target_os = "linux")]
+    rustix::process::set_parent_process_death_signal(Some(rustix::process::Signal::KILL))
+        .map_err(|e| cannot().because(e))?;
+    if !cfg!(target_os = "linux") && has_parent() {
+        std::thread::spawn(move || {
+            while has_parent() {
+                std::thread::sleep(Duration::from_millis(200));
+            }
+            std::process::exit(1)
+        });
+    }
+    match has_parent() {
         true => Ok(()),
         false => Err(cannot().because("that process has exited, or is not the parent of this process")),
     }

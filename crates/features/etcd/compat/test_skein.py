@@ -2,6 +2,7 @@
 
 import json
 import shutil
+import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 
@@ -232,3 +233,23 @@ def test_an_idle_watch_ends_with_its_client_its_user_or_its_leader(start_cluster
     cluster.kill(1)
     cluster.kill(2)
     assert next(messages)["error"]["message"] == "etcdserver: no leader"
+
+
+def test_a_watch_far_behind_a_compaction_is_cancelled(space):
+    stream = space.open("watch", json.dumps({"create_request": {"key": "YQ=="}}))
+    assert json.loads(stream.readline())["result"]["created"]
+    # These values fill the socket's buffers, and leave the server's cache after ten seconds.
+    for _ in range(30):
+        space.ok("Put", key=b"a", value=bytes(1 << 20))
+    with ThreadPoolExecutor(16) as pool:
+        pool.submit(time.sleep, 11)
+        list(pool.map(lambda _: space.ok("Put", key=b"a"), range(10_100)))
+    last = space.ok("Put", key=b"a").header.revision
+    space.ok("Compact", revision=last)
+
+    revisions = []
+    while "events" in (response := json.loads(stream.readline())["result"]):
+        revisions += [int(event["kv"]["mod_revision"]) for event in response["events"]]
+        assert revisions[-1] < last
+    assert (response["canceled"], int(response["compact_revision"])) == (True, last)
+    assert revisions == list(range(2, 2 + len(revisions)))

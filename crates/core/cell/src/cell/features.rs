@@ -98,6 +98,11 @@ impl Cell {
         TxClock(self.peer.wall())
     }
 
+    /// The size of the block cache in bytes, from which a feature can derive its own cache size.
+    pub fn cache_bytes(&self) -> u64 {
+        self.peer.options.cache_bytes
+    }
+
     /// A random number. It is not cryptographically secure.
     pub fn random_u64(&self) -> u64 {
         self.peer.random_u64()

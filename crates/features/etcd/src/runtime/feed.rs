@@ -17,8 +17,13 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
-/// The size of the cache. The latest commit is cached only if it fits.
+/// The usual size of the cache. The latest commit is cached only if it fits.
 const CACHE_BYTES: usize = 8 << 20;
+/// Under heavy writes, the cache grows to keep commits for this long. A watch that drops out of
+/// the cache reads each value from the history, which can be slower than the writes.
+const KEPT_MICROS: u64 = 10_000_000;
+/// The growth is limited to the size of the block cache divided by this number.
+const SHARE_OF_BLOCK_CACHE: u64 = 8;
 /// The delay before a retry, and between reads of the head on the leader.
 const PAUSE: Duration = Duration::from_millis(200);
 /// Without news from the leader for this long, the peer assumes that there is none.
@@ -35,6 +40,7 @@ struct State {
     /// Consecutive commits.
     cache: VecDeque<Arc<Commit>>,
     cache_bytes: usize,
+    cache_bytes_max: usize,
     heard_from_leader: Instant,
 }
 
@@ -43,8 +49,13 @@ impl Feed {
     pub(super) fn subscribe(self: &Arc<Self>, store: &Arc<Store>) -> watch::Receiver<i64> {
         let mut state = locked(&self.state);
         if state.is_none() {
-            *state =
-                Some(State { cache: VecDeque::new(), cache_bytes: 0, heard_from_leader: Instant::now() });
+            let cache_bytes_max = (store.cell.cache_bytes() / SHARE_OF_BLOCK_CACHE) as usize;
+            *state = Some(State {
+                cache: VecDeque::new(),
+                cache_bytes: 0,
+                cache_bytes_max,
+                heard_from_leader: Instant::now(),
+            });
             tokio::spawn(self.clone().run(store.clone()).boxed());
         }
         self.revision.subscribe()
@@ -136,9 +147,33 @@ impl State {
             _ => (self.cache, self.cache_bytes) = Default::default(),
         }
         self.cache_bytes += commit.bytes;
+        let kept_since = commit.time.0.saturating_sub(KEPT_MICROS);
         self.cache.push_back(Arc::new(commit));
-        while let Some(oldest) = self.cache.pop_front_if(|_| CACHE_BYTES < self.cache_bytes) {
+        while let Some(oldest) = self.cache.pop_front_if(|it| {
+            CACHE_BYTES < self.cache_bytes
+                && (self.cache_bytes_max < self.cache_bytes || it.time.0 < kept_since)
+        }) {
             self.cache_bytes -= oldest.bytes;
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use skein_model::TxClock;
+
+    #[test]
+    fn the_cache_grows_with_the_write_rate_up_to_its_limit() {
+        let cached_mib = |mib_per_second: u64| {
+            let (cache, heard_from_leader) = (VecDeque::new(), Instant::now());
+            let mut state = State { cache, cache_bytes: 0, cache_bytes_max: 128 << 20, heard_from_leader };
+            for last in 1..1000 {
+                let time = TxClock(last as u64 * 1_000_000 / mib_per_second);
+                state.add(Commit { first: last, last, time, events: Vec::new(), bytes: 1 << 20 });
+            }
+            state.cache.len()
+        };
+        assert_eq!([1, 5, 50].map(cached_mib), [11, 51, 128]);
     }
 }

@@ -1,7 +1,8 @@
 //! Watch streams, as cursors into the log.
 //!
-//! A stream has no queue: it reads only when its client is ready, so a slow client falls behind and
-//! loses nothing. One task produces both events and progress, so progress cannot overtake events.
+//! A stream has no queue: it reads only when its client is ready, so a slow client falls behind
+//! without skipping events. One task produces both events and progress, so progress cannot overtake
+//! events.
 
 use super::space::Space;
 use crate::rules::budget::ResponseBudget;
@@ -24,6 +25,11 @@ use tokio::time::Instant;
 const STEP_BYTES: usize = 1 << 20;
 /// The maximum number of commits that one step examines.
 const STEP_COMMITS: usize = 1000;
+/// A watch that is this many revisions behind gets several revisions in each response.
+const BATCHED_LAG: i64 = 256;
+/// A watch that is this many revisions behind a compaction is cancelled, unless its events are
+/// cached. It might never catch up, and its client would not know that its data is stale.
+const COMPACTED_LAG: i64 = 10_000;
 /// The watch ID of a response that concerns no watch, or all of them.
 const NO_ID: i64 = -1;
 
@@ -46,9 +52,9 @@ struct Watch {
     request: WatchCreateRequest,
     /// The first revision that has not been delivered.
     next: i64,
-    /// The compacted revision when the watch was created. Later compactions do not affect it.
+    /// The compacted revision when the watch was created. See also [`COMPACTED_LAG`].
     compacted: i64,
-    /// Whether the watch started in the past, and has not reached the present yet.
+    /// Whether the watch started in the past or fell behind, and has not caught up yet.
     is_catching_up: bool,
     had_events: bool,
 }
@@ -162,7 +168,17 @@ impl WatchStream {
                 self.last_served = id;
                 let commits = match self.space.feed.cached(from, STEP_COMMITS) {
                     Some(commits) => commits,
-                    None => self.space.store.commits(from, STEP_COMMITS).await?,
+                    None => {
+                        if COMPACTED_LAG < self.revision - from
+                            && let Some(read) = self.space.store.head().await?
+                            && COMPACTED_LAG < read.head.compacted - from
+                        {
+                            self.end_as_compacted(id, read.head.compacted);
+                            self.report_progress();
+                            return Ok(());
+                        }
+                        self.space.store.commits(from, STEP_COMMITS).await?
+                    }
                 };
                 match commits.first().map_or(self.revision + 1, |commit| commit.first) {
                     oldest if from < oldest => self.end_as_compacted(id, oldest),
@@ -271,6 +287,7 @@ impl WatchStream {
                 }
                 loaded => loaded?,
             }
+            watch.is_catching_up |= BATCHED_LAG < self.revision - watch.next;
             for group in events.chunk_by(|a, b| watch.is_catching_up || a.revision == b.revision) {
                 let revision = if watch.is_catching_up { next - 1 } else { group[0].revision };
                 let events = group.iter().map(|event| watch.message(event)).collect();

@@ -27,7 +27,7 @@ impl Nets {
     /// Creates the namespaces, or returns an error explaining why they cannot be created.
     pub fn new(peers: usize) -> Result<Nets, String> {
         let (process, number) = (std::process::id(), MADE.fetch_add(1, Ordering::Relaxed));
-        let subnet = (process + 125 * number) % 250;
+        let subnet = (process + 37 * number) % 250;
         let nets = Nets { tag: format!("{process}{}", char::from(b'a' + number as u8 % 26)), subnet, peers };
         let bridge = nets.bridge();
         ip(&format!("link add {bridge} type bridge"))?;

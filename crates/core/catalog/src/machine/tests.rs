@@ -57,9 +57,13 @@ async fn what_was_checkpointed_survives_and_the_rest_is_applied_again() {
 #[tokio::test]
 async fn an_entry_that_is_not_understood_stops_the_replica_before_it_differs() {
     let machine = reopened(&MemDisk::new());
-    for command in [&b""[..], &[2, 0], &[1, 255]] {
+    let version = crate::command::REQUEST_VERSION;
+    for (command, is_damage) in [(&b""[..], true), (&[version, 255], true), (&[version + 1, 0], false)] {
         let bad = CommittedEntry { command: Some(Bytes::copy_from_slice(command)), ..entry(1, None) };
-        assert!(matches!(machine.apply(&[bad]).await, Err(MachineError::Damaged(_))), "{command:?}");
+        match (machine.apply(&[bad]).await, is_damage) {
+            (Err(MachineError::Damaged(_)), true) | (Err(MachineError::UnsupportedFormat(_)), false) => {}
+            (other, _) => panic!("{command:?}: {other:?}"),
+        }
     }
     assert_eq!(machine.place(), None);
 }

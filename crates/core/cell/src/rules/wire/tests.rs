@@ -25,6 +25,7 @@ fn errors() -> Vec<RequestError> {
         RequestError::IdReused { id },
         RequestError::Damaged { detail: detail() },
         RequestError::DiskFailed { detail: detail() },
+        RequestError::UnsupportedFormat { detail: detail() },
         RequestError::NotLeader { leader: Some(leader) },
         RequestError::Moved { ambiguous: Some(detail()) },
         RequestError::Members { detail: detail() },

@@ -54,7 +54,18 @@ pub fn memory(bytes: &[u8]) {
 }
 
 #[cfg(test)]
-skein_testkit::golden_layout!(golden_peer_messages, skein_model::CellVersion::CURRENT, RowCall, Result<RowResponse, RequestError>, HostReport, RecoveryStep, PeerSurvey, skein_cohort::Closed, wire::AskReclaim, skein_api::status::PeerReclaim);
+skein_testkit::golden_layout!(
+    golden_peer_messages,
+    skein_model::CellVersion::CURRENT,
+    RowCall,
+    Result<RowResponse, RequestError>,
+    HostReport,
+    RecoveryStep,
+    PeerSurvey,
+    skein_cohort::Closed,
+    wire::AskReclaim,
+    skein_api::status::PeerReclaim
+);
 
 #[cfg(test)]
 mod tests {

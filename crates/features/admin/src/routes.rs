@@ -329,8 +329,10 @@ pub(crate) fn routes() -> Vec<Route> {
                  directory.",
             )
             .parameters(&[REQUIRED_HOST, REVOKE]),
-Route::new(ADMIN, &[Post], &["/admin/upgrade/finalize"], OPERATE, |r| Box::pin(peers::finalize_upgrade(r.view)))
-.summary("Enable the formats of the release that all peers run. This cannot be undone."),
+        Route::new(ADMIN, &[Post], &["/admin/upgrade/finalize"], OPERATE, |r| {
+            Box::pin(peers::finalize_upgrade(r.view))
+        })
+        .summary("Enable the formats of the release that all peers run. This cannot be undone."),
         Route::new(ADMIN, READ, &["/admin/recovery"], OPERATE, |r| {
             Box::pin(peers::recovery(r.view, r.query, false))
         })

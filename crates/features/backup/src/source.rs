@@ -174,4 +174,10 @@ pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
 }
 
 #[cfg(test)]
-skein_testkit::golden_layout!(golden_backup_messages, VERSION, Request, Result<Response, SourceError>, Replacement);
+skein_testkit::golden_layout!(
+    golden_backup_messages,
+    VERSION,
+    Request,
+    Result<Response, SourceError>,
+    Replacement
+);

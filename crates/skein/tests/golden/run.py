@@ -106,7 +106,9 @@ class Server(contextlib.AbstractContextManager):
         port = {"admin": 9990, "v3": 2379}.get(path.split("/")[1], 7070)
         headers = ({"Authorization": f"Bearer {self.token}"} if self.token else {}) | dict(headers)
         with contextlib.closing(http.client.HTTPConnection(self.ip, port, timeout=60)) as connection:
-            connection.request(method, path, json.dumps(body) if isinstance(body, (dict, list)) else body, headers)
+            connection.request(
+                method, path, json.dumps(body) if isinstance(body, (dict, list)) else body, headers
+            )
             response = connection.getresponse()
             content = response.read()
         is_json = content and "json" in response.getheader("Content-Type", "")
@@ -142,17 +144,26 @@ def write_rows(server, numbers):
 
 
 def record():
-    with Server("data", "--init", "--host=1", "--cell=0xA1") as main, Server("other", "--init", "--cell=0xA2") as other:
+    with (
+        Server("data", "--init", "--host=1", "--cell=0xA1") as main,
+        Server("other", "--init", "--cell=0xA2") as other,
+    ):
         for server in main, other:
             server.ok("POST", "/v3/kv/range", {"key": "AA=="})
             server.ok("PUT", "/admin/schema", server.command("schema", "show") + SCHEMA)
         cells = {"main": {"cell": "0xA1", "at": [main.url]}, "other": {"cell": "0xA2", "at": [other.url]}}
         for server in main, other:
-            server.ok("PUT", "/admin/groups/both", {"cells": cells, "tables": [{"table": "shared", "writer": "other"}]})
+            server.ok(
+                "PUT",
+                "/admin/groups/both",
+                {"cells": cells, "tables": [{"table": "shared", "writer": "other"}]},
+            )
         until(lambda: other.send("PUT", "/shared/remote", "1")[0] == 200)
         until(lambda: main.send("GET", "/shared/remote")[0] == 200)
 
-        main.token = skein("user", "add", "root", "--grant", "all", "--url", f"http://{main.ip}:9990", SKEIN_DIR="data")
+        main.token = skein(
+            "user", "add", "root", "--grant", "all", "--url", f"http://{main.ip}:9990", SKEIN_DIR="data"
+        )
         reader = main.command("user", "add", "reader", "--grant", "read docs")
         main.command("user", "add", "shop", "--grant", "all")
         main.ok("PUT", "/admin/apps/shop", APP)

@@ -87,7 +87,9 @@ def start(host, cell="main"):
 class Client:
     def __init__(self, token, cell="main", hosts=PEERS):
         context = ssl.create_default_context(cafile=f"{cell}/ca.pem")
-        self.connections = [http.client.HTTPSConnection(ip(it), 7070, timeout=30, context=context) for it in hosts]
+        self.connections = [
+            http.client.HTTPSConnection(ip(it), 7070, timeout=30, context=context) for it in hosts
+        ]
         self.token = token
 
     def attempt(self, method, path, body=None, headers=()):
@@ -124,7 +126,10 @@ def transfer(client):
     writes = {}
     for key, amount in zip(keys, (-1, 1)):
         version, old = rows.get(key, (0, {"balance": 0}))
-        writes[key] = version, {"balance": old["balance"] + amount, "tag": number % 8, "email": f"{key}-{number}"}
+        writes[key] = (
+            version,
+            {"balance": old["balance"] + amount, "tag": number % 8, "email": f"{key}-{number}"},
+        )
     batch = [
         {"table": "accounts", "key": key, "op": "put", "value": value, "conditionTxClock": version}
         for key, (version, value) in writes.items()
@@ -185,7 +190,9 @@ def inject_fault(rng):
         tally["atlas changes"] += 1
     victims, seconds = rng.sample([*PEERS, REMOTE], rng.choice([1, 1, 2])), rng.uniform(1, 15)
     is_kill = SURVIVOR not in victims and rng.random() < 0.7
-    print(time.strftime("%T"), "kill" if is_kill else "partition", victims, f"for {seconds:.0f} s", flush=True)
+    print(
+        time.strftime("%T"), "kill" if is_kill else "partition", victims, f"for {seconds:.0f} s", flush=True
+    )
     tally["kills" if is_kill else "partitions"] += 1
     if is_kill:
         for host in victims:
@@ -217,7 +224,8 @@ def set_up():
     shell(f"ip link add hub up type bridge; ip addr add {ip(254)}/24 dev hub")
     for host in *PEERS, REMOTE, RESTORED:
         shell(f"""ip netns add h{host}; ip link add v{host} up master hub type veth peer eth0 netns h{host}
-            ip -n h{host} addr add {ip(host)}/24 dev eth0; ip -n h{host} link set eth0 up; ip -n h{host} link set lo up""")
+            ip -n h{host} addr add {ip(host)}/24 dev eth0
+            ip -n h{host} link set eth0 up; ip -n h{host} link set lo up""")
     Path("schema").write_text(SCHEMA)
     Path("soak.js").write_text(APP)
     cells, tokens = {}, {}
@@ -232,7 +240,9 @@ def set_up():
         tokens[cell] = skein("user add client --grant 'read *; write *; call soak'", cell)
         cell_id = json.loads(skein("status --json", cell))["cell"]
         cells[cell] = {"cell": cell_id, "at": [f"https://{ip(host)}:7070" for host in hosts]}
-    Path("soak.json").write_text(json.dumps({"cells": cells, "tables": [{"table": "accounts", "writer": "main"}]}))
+    Path("soak.json").write_text(
+        json.dumps({"cells": cells, "tables": [{"table": "accounts", "writer": "main"}]})
+    )
     for cell in cells:
         skein("group apply soak.json", cell)
     skein("user add soak --grant 'read *; write *'")
@@ -260,7 +270,9 @@ def check_data(tokens):
     start(RESTORED, "restored")
     restored = Client(tokens["main"], "restored", [RESTORED])
     for path in "/accounts", "/accounts?by=tag&is=1", "/counts", "/sessions":
-        assert restored.send("GET", path).value == client.send("GET", path).value, f"the restored {path} differs"
+        assert restored.send("GET", path).value == client.send("GET", path).value, (
+            f"the restored {path} differs"
+        )
     assert not shell("grep -l panicked *.log || true"), "a peer has panicked"
 
 

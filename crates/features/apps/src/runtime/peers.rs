@@ -224,4 +224,12 @@ impl Drop for BorrowedWorker {
 }
 
 #[cfg(test)]
-skein_testkit::golden_layout!(golden_app_messages, skein_model::CellVersion::CURRENT, PeerRequest, Result<Called, AppError>, WorkerError, PeerFigures, LogLine);
+skein_testkit::golden_layout!(
+    golden_app_messages,
+    skein_model::CellVersion::CURRENT,
+    PeerRequest,
+    Result<Called, AppError>,
+    WorkerError,
+    PeerFigures,
+    LogLine
+);

@@ -1,19 +1,22 @@
 //! The heartbeat load of a large Kubernetes cluster: every key gets a conditional update every ten
 //! seconds, under one watch with `prev_kv`. Latencies count from the scheduled time.
+//!
+//! Each round prints a line. An overloaded server is reported with the rate that it has reached.
 
 use etcd_client::{Client, Compare, CompareOp, KvClient, Txn, TxnOp, WatchOptions};
 use futures_util::future::{try_join, try_join_all};
+use std::cell::RefCell;
 use std::error::Error;
 use std::hash::{BuildHasher as _, RandomState};
 use std::time::Duration;
-use tokio::time::{Instant, sleep_until, timeout};
+use tokio::time::{Instant, sleep_until};
 
 const PERIOD: Duration = Duration::from_secs(10);
 const VALUE_BYTES: usize = 500;
 const CONNECTIONS: usize = 4;
 const CLIENTS: usize = 1000;
 
-type Latencies = Result<Vec<Duration>, Box<dyn Error>>;
+type Latencies = RefCell<Vec<Duration>>;
 
 #[derive(clap::Args)]
 pub struct HeartbeatArgs {
@@ -33,32 +36,61 @@ pub async fn run(args: HeartbeatArgs) -> Result<(), Box<dyn Error>> {
     let options = WatchOptions::new().with_prefix().with_prev_key();
     let mut events = connections[CONNECTIONS].watch("/heartbeats/", Some(options)).await?;
     let (start, total) = (Instant::now() + Duration::from_secs(1), args.keys as usize * args.rounds as usize);
+    let (responses, deliveries) = (Latencies::default(), Latencies::default());
     let watch = async {
-        let mut latencies = Vec::with_capacity(total);
-        while latencies.len() < total {
-            let response = timeout(6 * PERIOD, events.message()).await??.ok_or("the watch has ended")?;
+        while deliveries.borrow().len() < total {
+            let response =
+                events.message().await?.filter(|it| !it.canceled()).ok_or("the watch has ended")?;
             for kv in response.events().iter().filter_map(|it| it.prev_kv().and(it.kv())) {
                 let due = Duration::from_micros(u64::from_le_bytes(kv.value()[..8].try_into()?));
-                latencies.push((start + due).elapsed());
+                deliveries.borrow_mut().push((start + due).elapsed());
             }
         }
-        Latencies::Ok(latencies)
+        Ok(())
     };
-    let clients =
-        (0..CLIENTS).map(|it| update(connections[it % CONNECTIONS].kv_client(), it as u32, &args, start));
-    let (responses, events) = try_join(try_join_all(clients), watch).await?;
-    println!("{:.0} updates/s", total as f64 / (start + PERIOD).elapsed().as_secs_f64());
-    for (name, mut latencies) in [("responses", responses.concat()), ("events", events)] {
-        latencies.sort_unstable();
-        let [p50, p99, max] = [50, 99, 100].map(|percent| latencies[(total - 1) * percent / 100]);
-        println!("{name}: p50 {p50:.1?}, p99 {p99:.1?}, maximum {max:.1?}");
+    let clients = (0..CLIENTS)
+        .map(|it| update(connections[it % CONNECTIONS].kv_client(), it as u32, &args, start, &responses));
+    let report = |since: (usize, usize), period: Duration| {
+        let (responses, events) = (&mut *responses.borrow_mut(), &mut *deliveries.borrow_mut());
+        let (first, second) =
+            (summary(&mut responses[since.0..], period), summary(&mut events[since.1..], period));
+        println!("responses {first}; events {second}");
+        (responses.len(), events.len())
+    };
+    let progress = async {
+        let mut reported = (0, 0);
+        // One more round than planned lets late requests finish.
+        for round in 1..=args.rounds + 1 {
+            sleep_until(start + PERIOD * (round + 1)).await;
+            print!("round {round}: ");
+            reported = report(reported, PERIOD);
+        }
+    };
+    tokio::select! {
+        done = try_join(try_join_all(clients), watch) => drop(done?),
+        () = progress => println!("OVERLOADED: the run did not finish in time"),
     }
+    print!("total: ");
+    report((0, 0), (start + PERIOD).elapsed());
     Ok(())
 }
 
-async fn update(mut kv: KvClient, client: u32, args: &HeartbeatArgs, start: Instant) -> Latencies {
+fn summary(latencies: &mut [Duration], period: Duration) -> String {
+    let Some(last) = latencies.len().checked_sub(1) else { return "0/s".to_owned() };
+    let [p50, p99, max] = [50, 99, 100].map(|percent| *latencies.select_nth_unstable(last * percent / 100).1);
+    let rate = latencies.len() as f64 / period.as_secs_f64();
+    format!("{rate:.0}/s, p50 {p50:.1?}, p99 {p99:.1?}, maximum {max:.1?}")
+}
+
+async fn update(
+    mut kv: KvClient,
+    client: u32,
+    args: &HeartbeatArgs,
+    start: Instant,
+    latencies: &Latencies,
+) -> Result<(), Box<dyn Error>> {
     let mut keys: Vec<(u32, i64)> = (client..args.keys).step_by(CLIENTS).map(|it| (it, 0)).collect();
-    let (mut latencies, random) = (Vec::new(), RandomState::new());
+    let random = RandomState::new();
     for round in 0..=args.rounds {
         for (number, revision) in &mut keys {
             let due = PERIOD * round + PERIOD * *number / args.keys;
@@ -74,8 +106,8 @@ async fn update(mut kv: KvClient, client: u32, args: &HeartbeatArgs, start: Inst
             let response = kv.txn(txn).await?;
             *revision =
                 response.header().filter(|_| response.succeeded()).ok_or("a condition failed")?.revision();
-            latencies.extend((round != 0).then(|| (start + due).elapsed()));
+            latencies.borrow_mut().extend((round != 0).then(|| (start + due).elapsed()));
         }
     }
-    Ok(latencies)
+    Ok(())
 }

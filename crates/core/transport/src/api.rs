@@ -158,6 +158,12 @@ pub trait Handler: Send + Sync + 'static {
         false
     }
 
+    /// Whether a connected peer's release has become too old. This also closes the connection, but
+    /// the peer's revocation list remains valid.
+    fn is_outdated(&self, _peer: &PeerInfo) -> bool {
+        false
+    }
+
     /// The revocation list that this peer serves to other peers, in case they have missed a
     /// revocation.
     fn revocations(&self) -> Vec<Revocation> {

@@ -203,15 +203,17 @@ impl Conn {
         end
     }
 
-    /// Closes the connection if the peer is revoked, its certificate expires, or its CA is no
-    /// longer trusted.
+    /// Closes the connection if the peer is revoked or outdated, its certificate expires, or its CA
+    /// is no longer trusted.
     async fn guard(&self, handler: &dyn Handler, board: &Connections) -> End {
         let mut round = 0u32;
         let why = loop {
             tokio::time::sleep(GUARD_PERIOD).await;
             round = round.wrapping_add(1);
             if handler.is_revoked(&self.peer) {
-                break "the host was revoked, or its release is too old".to_owned();
+                break "the host was revoked".to_owned();
+            } else if handler.is_outdated(&self.peer) {
+                break "its release is too old".to_owned();
             }
             let tls = board.options.tls.as_ref().filter(|_| round.is_multiple_of(VERIFY_EVERY));
             if let Some(Err(error)) = tls.map(|tls| tls.verify(&self.chain)) {

@@ -83,10 +83,11 @@ impl Handler for PeerServer {
     }
 
     fn is_revoked(&self, other: &PeerInfo) -> bool {
-        self.peer().is_ok_and(|peer| {
-            peer.catalog_state().peer_keys.rejects(other.identity.host, other.key)
-                || check_release(&peer, other).is_err()
-        })
+        self.peer().is_ok_and(|peer| peer.catalog_state().peer_keys.rejects(other.identity.host, other.key))
+    }
+
+    fn is_outdated(&self, other: &PeerInfo) -> bool {
+        self.peer().is_ok_and(|peer| check_release(&peer, other).is_err())
     }
 
     fn revocations(&self) -> Vec<Revocation> {

@@ -251,21 +251,25 @@ impl Repository {
         &self,
         timeline: &Timeline,
     ) -> Result<(Timeline, Option<BackupError>), BackupError> {
-        let (mut ids, mut why) = (Vec::from_iter(timeline.all().iter().copied()), None);
+        let (mut kept, mut why) = (timeline.all().clone(), None);
+        let mut ids = Vec::from_iter(kept.iter().copied());
         // A binary search that starts with the newest backup, which is usually readable.
         let (mut readable, mut probe) = (0, ids.len().saturating_sub(1));
         while readable < ids.len() {
             match self.manifest(ids[probe]).await {
                 Err(error @ BackupError::OtherRelease(_)) => {
+                    kept.retain(|id| *id < ids[probe]);
                     ids.truncate(probe);
                     why = Some(error);
                 }
-                Ok(_) | Err(BackupError::Damaged { .. }) => readable = probe + 1,
+                Ok(_) => readable = probe + 1,
+                // A damaged manifest does not tell which release wrote it.
+                Err(BackupError::Damaged { .. }) => _ = ids.remove(probe),
                 Err(error) => return Err(error),
             }
             probe = readable.midpoint(ids.len());
         }
-        Ok((Timeline::with_damage(ids.into_iter().collect(), timeline.damaged().clone()), why))
+        Ok((Timeline::with_damage(kept, timeline.damaged().clone()), why))
     }
 
     /// Parses backup IDs from the file names in a folder.

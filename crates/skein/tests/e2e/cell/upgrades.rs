@@ -78,7 +78,9 @@ fn the_old_release_reads_directories_and_backups_until_the_upgrade_is_finalised(
     peer.put("/table/1?key=a", "2");
     let remedy = format!("use Skein {NEW} or later");
     assert!(said(&back_up(skein(), &peer, "backups")).contains(&remedy));
-    assert!(back_up(next_release(), &peer, "backups").status.success());
+    for _ in 0..2 {
+        assert!(back_up(next_release(), &peer, "backups").status.success());
+    }
     peer.server.kill();
 
     let before = [FIRST, "backups"].map(|name| listing(&ground.path(name)));
@@ -95,8 +97,14 @@ fn the_old_release_reads_directories_and_backups_until_the_upgrade_is_finalised(
     }
     assert_eq!([FIRST, "backups"].map(|name| listing(&ground.path(name))), before);
 
-    // The earlier backup in the same target is the way back.
+    // The earlier backup in the same target is the way back, even if the newest one is damaged.
     assert_eq!(listed(), old_backups.as_bytes());
+    let manifests = ground
+        .path("backups")
+        .read_dir()
+        .unwrap()
+        .flat_map(|it| it.unwrap().path().join("backups").read_dir());
+    std::fs::write(manifests.flatten().map(|it| it.unwrap().path()).max().unwrap(), "noise").unwrap();
     let at = old_backups.split_whitespace().last().unwrap();
     let restored = run(&["restore", &path("backups"), &path("rolled-back"), "--at", at]);
     assert!(restored.status.success(), "{}", said(&restored));

@@ -14,7 +14,7 @@ use skein_model::locked;
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, timeout};
 
 /// The usual size of the cache. The latest commit is cached only if it fits.
@@ -24,6 +24,8 @@ const CACHE_BYTES: usize = 8 << 20;
 const KEPT_MICROS: u64 = 10_000_000;
 /// The growth is limited to the size of the block cache divided by this number.
 const SHARE_OF_BLOCK_CACHE: u64 = 8;
+/// How long a watch waits for the next commit to reach the cache.
+const COMMIT_TIMEOUT: Duration = Duration::from_millis(500);
 /// The delay before a retry, and between reads of the head on the leader.
 const PAUSE: Duration = Duration::from_millis(200);
 /// Without news from the leader for this long, the peer assumes that there is none.
@@ -32,6 +34,7 @@ const LEADER_TIMEOUT: Duration = Duration::from_secs(3);
 #[derive(Default)]
 pub(super) struct Feed {
     revision: watch::Sender<i64>,
+    commit_added: Notify,
     /// `None` while the feed is not running.
     state: Mutex<Option<State>>,
 }
@@ -73,7 +76,10 @@ impl Feed {
     pub(super) fn publish(&self, head: Head, commit: Option<Commit>) {
         if let Some(state) = &mut *locked(&self.state) {
             state.heard_from_leader = Instant::now();
-            commit.into_iter().for_each(|commit| state.add(commit));
+            if let Some(commit) = commit {
+                state.add(commit);
+                self.commit_added.notify_waiters();
+            }
         }
         self.revision.send_if_modified(|known| {
             let is_new = *known < head.revision;
@@ -83,7 +89,14 @@ impl Feed {
     }
 
     /// Up to `count` cached commits, starting with the one that contains the revision `from`.
-    pub(super) fn cached(&self, from: i64, count: usize) -> Option<Vec<Arc<Commit>>> {
+    ///
+    /// A read of the head can reveal a revision just before its commit is published. Waiting for
+    /// the commit is much cheaper than a scan of the log, which sorts the store's write buffer.
+    pub(super) async fn cached(&self, from: i64, count: usize) -> Option<Vec<Arc<Commit>>> {
+        let added = self.commit_added.notified();
+        if locked(&self.state).as_ref()?.cache.back()?.last + 1 == from {
+            timeout(COMMIT_TIMEOUT, added).await.ok()?;
+        }
         let state = locked(&self.state);
         let cache = &state.as_ref()?.cache;
         let at = cache.partition_point(|commit| commit.last < from);
@@ -163,14 +176,38 @@ mod tests {
     use super::*;
     use skein_model::TxClock;
 
+    fn empty_state() -> State {
+        let (cache, heard_from_leader) = (VecDeque::new(), Instant::now());
+        State { cache, cache_bytes: 0, cache_bytes_max: 128 << 20, heard_from_leader }
+    }
+
+    fn commit(revision: i64, time: TxClock) -> Commit {
+        Commit { first: revision, last: revision, time, events: Vec::new(), bytes: 1 << 20 }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_watch_waits_for_the_commit_of_a_revision_that_was_announced_early() {
+        let feed = Feed { state: Mutex::new(Some(empty_state())), ..Feed::default() };
+        let head = |revision| Head { revision, ..Head::default() };
+        feed.publish(head(2), Some(commit(2, TxClock(2))));
+        feed.publish(head(3), None);
+        let writer = async {
+            sleep(PAUSE).await;
+            feed.publish(head(3), Some(commit(3, TxClock(3))));
+        };
+        assert_eq!(tokio::join!(feed.cached(3, 10), writer).0.unwrap()[0].last, 3);
+        // The commits of a writer on another peer may never be published here.
+        assert!(feed.cached(4, 10).await.is_none());
+        assert!(matches!(feed.cached(5, 10).now_or_never(), Some(None)));
+    }
+
     #[test]
     fn the_cache_grows_with_the_write_rate_up_to_its_limit() {
         let cached_mib = |mib_per_second: u64| {
-            let (cache, heard_from_leader) = (VecDeque::new(), Instant::now());
-            let mut state = State { cache, cache_bytes: 0, cache_bytes_max: 128 << 20, heard_from_leader };
+            let mut state = empty_state();
             for last in 1..1000 {
                 let time = TxClock(last as u64 * 1_000_000 / mib_per_second);
-                state.add(Commit { first: last, last, time, events: Vec::new(), bytes: 1 << 20 });
+                state.add(commit(last, time));
             }
             state.cache.len()
         };

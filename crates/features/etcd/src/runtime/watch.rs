@@ -166,7 +166,7 @@ impl WatchStream {
             self.revision = self.revision.max(*self.announced.borrow());
             if let Some((id, from)) = self.next_behind() {
                 self.last_served = id;
-                let commits = match self.space.feed.cached(from, STEP_COMMITS) {
+                let commits = match self.space.feed.cached(from, STEP_COMMITS).await {
                     Some(commits) => commits,
                     None => {
                         if COMPACTED_LAG < self.revision - from

@@ -252,6 +252,11 @@ def set_up():
     return tokens
 
 
+def open_deleted_files():
+    folders = " ".join(f"/proc/{it.pid}/fd" for it in processes.values())
+    return shell(f"find {folders} -lname '{os.getcwd()}/*(deleted)' || true")
+
+
 def check_data(tokens):
     wait_until_healthy()
     client, remote = Client(tokens["main"]), Client(tokens["remote"], "remote", [REMOTE])
@@ -262,6 +267,7 @@ def check_data(tokens):
     until(f"the app's counts to be {counts}", lambda: client.values("/counts") == counts)
     until("equal rows in the second cell", lambda: remote.values("/accounts") == client.values("/accounts"))
     until("all sessions to expire", lambda: not client.values("/sessions"))
+    until("deleted files to be closed", lambda: not open_deleted_files())
 
     skein("backup create backups")
     skein("backup verify backups --read")

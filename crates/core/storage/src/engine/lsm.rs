@@ -360,6 +360,13 @@ impl std::ops::Drop for LsmEngine {
 
 impl std::ops::Drop for LsmShared {
     fn drop(&mut self) {
+        // The pool's descriptor cache outlives the store. An open file would keep its disk space
+        // allocated and its drive mounted.
+        for tree in &self.trees {
+            for table in tree.current_version().iter_tables() {
+                self.core.files.remove_for_table(&(tree.id, table.id()).into());
+            }
+        }
         self.core.forget(self.active.load(Ordering::Acquire), self.unflushed.load(Ordering::Acquire));
     }
 }

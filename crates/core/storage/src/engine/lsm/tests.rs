@@ -42,6 +42,33 @@ fn everything(engine: &LsmEngine) -> Result<[Entries; 4], EngineError> {
 }
 
 #[test]
+#[cfg(target_os = "linux")]
+fn a_closed_store_leaves_no_file_open_in_its_pool() {
+    let (dir, pool) = (tempfile::tempdir().unwrap(), EnginePool::new(quiet()).unwrap());
+    let open_files = || {
+        let files = std::fs::read_dir("/proc/self/fd").unwrap().flat_map(|it| it?.path().read_link());
+        files.filter(|file| file.starts_with(dir.path())).count()
+    };
+    for round in 1..3 {
+        let engine = pool.open(dir.path()).unwrap();
+        engine.write(batch(round), round).unwrap();
+        engine.checkpoint().unwrap();
+        let view = engine.view().unwrap();
+        engine.compact(Keyspace::Head).unwrap();
+        everything(&engine).unwrap();
+        drop(engine);
+        entries(&*view, Keyspace::Head).unwrap();
+        assert!(0 < open_files());
+        drop(view);
+        let deadline = Instant::now() + Duration::from_secs(20);
+        while 0 < open_files() {
+            assert!(Instant::now() < deadline, "files are still open");
+            std::thread::sleep(Duration::from_millis(5));
+        }
+    }
+}
+
+#[test]
 fn a_view_does_not_change_whatever_happens_after_it() {
     let dir = tempfile::tempdir().unwrap();
     let engine = open(dir.path());

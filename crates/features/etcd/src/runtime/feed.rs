@@ -188,7 +188,11 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_watch_waits_for_the_commit_of_a_revision_that_was_announced_early() {
         let feed = Feed { state: Mutex::new(Some(empty_state())), ..Feed::default() };
-        let head = |revision| Head { revision, ..Head::default() };
+        let head = |revision| {
+            let mut head = Head::default();
+            head.revision = revision;
+            head
+        };
         feed.publish(head(2), Some(commit(2, TxClock(2))));
         feed.publish(head(3), None);
         let writer = async {

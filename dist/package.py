@@ -30,7 +30,10 @@ ROOT = DIST.parent
 TARGET = Path(os.environ.get("CARGO_TARGET_DIR", ROOT / "target")).resolve()
 CONSOLE_LICENCES = ROOT / "crates/interfaces/console/vendor/LICENSES.txt"
 SUMMARY = "distributed, transactional key-value database with an HTTP API"
-DESCRIPTION = """Skein keeps the history of every row, commits multi-row writes atomically, and speaks plain HTTP. It runs on one server, or on three or more for fault tolerance."""
+DESCRIPTION = """\
+Skein keeps the history of every row, commits multi-row writes atomically,
+and speaks plain HTTP. It runs on one server, or on three or more for
+fault tolerance."""
 LICENCE = "MIT OR Apache-2.0"
 SERVER_README = f"""# skeindb-server
 

@@ -54,6 +54,9 @@ const HAND_OVER_WITHIN: Duration = Duration::from_secs(3);
 
 /// Memory for log entries that are not applied yet. Taken from the budget for write buffers.
 const LOG_CACHE_BYTES_MAX: u64 = 16 << 20;
+/// How long an idle thread stays in the blocking pool. The threads take turns, so with a long
+/// timeout the pool never shrinks after a burst, and each thread retains its allocator pages.
+const IDLE_THREAD_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// Runs `skein serve`.
 pub fn run(mut args: ServeArgs) -> Result<Exit, CliError> {
@@ -133,6 +136,7 @@ fn start(
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(threads)
         .thread_name("skein-worker")
+        .thread_keep_alive(IDLE_THREAD_TIMEOUT)
         .enable_all()
         .build()
         .map_err(|e| CliError::new(Exit::Failed, "cannot start the server's threads").because_of(&e))?;

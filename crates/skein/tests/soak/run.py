@@ -183,11 +183,20 @@ def wait_until_healthy():
     until("a healthy cell", lambda: skein("status --check &> status.txt && echo yes || true"))
 
 
+def reshard(cohorts):
+    """Returns False if the progress of an earlier resharding has invalidated the plan."""
+    try:
+        return bool(skein(f"atlas apply --spread all --cohorts {cohorts} --yes --detach"))
+    except AssertionError as error:
+        if "412 Precondition Failed" not in str(error):
+            raise
+        return False
+
+
 def inject_fault(rng):
     assert all(it.poll() is None for it in processes.values()), "a peer has exited"
     if rng.random() < 0.25:
-        skein(f"atlas apply --spread all --cohorts {rng.choice([2, 4, 8])} --yes --detach")
-        tally["atlas changes"] += 1
+        tally["atlas changes" if reshard(rng.choice([2, 4, 8])) else "outdated plans"] += 1
     victims, seconds = rng.sample([*PEERS, REMOTE], rng.choice([1, 1, 2])), rng.uniform(1, 15)
     is_kill = SURVIVOR not in victims and rng.random() < 0.7
     print(
@@ -312,6 +321,7 @@ def main(minutes):
         task.result()
     print(f"{len(commits)} commits, {len(reads)} reads, {dict(tally)}", flush=True)
     assert 60 * minutes < min(len(commits), tally["live rows read"]), "too few requests have succeeded"
+    assert minutes // 10 <= tally["atlas changes"], "too few atlas changes were accepted"
     check_data(tokens)
     check_growth(samples, minutes)
     for process in processes.values():

@@ -245,7 +245,7 @@ pub fn progress_text(progress: &MoveStatus) -> String {
         );
     }
     if let Some(waits_for) = &progress.waits_for {
-        let _ = write!(text, "; {waits_for}");
+        let _ = write!(text, "; waiting for {waits_for}");
     }
     text
 }

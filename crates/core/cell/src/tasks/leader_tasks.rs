@@ -98,7 +98,7 @@ impl PeerState {
         };
         let step = match tokio::time::timeout(WITHIN, cohort.reconcile(&wanted)).await {
             Ok(Ok(step)) => step,
-            Ok(Err(error)) => return waits(error.to_string()),
+            Ok(Err(error)) => return waits(format!("a retry: {error}")),
             Err(_) => return waits("a quorum of the cohort".into()),
         };
         self.waits(group, describe_wait(&step));

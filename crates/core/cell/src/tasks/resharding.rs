@@ -159,7 +159,7 @@ impl Job for Reshard {
                     if let Err(error) = &done {
                         report.error(format!("cannot import rows into group {group}: {error}"));
                     }
-                    peer.waits(group, done.err().map(|error| error.to_string()));
+                    peer.waits(group, done.err().map(|error| format!("a retry: {error}")));
                     if is_lost || cohort.ownership().import.is_none() {
                         peer.speeds().remove(&group);
                     }

@@ -47,6 +47,9 @@ export function call(_, db) { count(db, "calls") }
 # The permitted ratio between the last and the second quarter of the run. Linear growth from zero
 # would result in 2.3.
 GROWTH_MAX = 1.3
+# With the flags in `start`, a log is reclaimed at 56 MiB. A pinned log may be released by a later
+# resharding, so the medians would not reveal it.
+LOG_MIB_MAX = 120
 
 processes, commits, reads, tally = {}, [], [], Counter()
 stopping, ids = threading.Event(), itertools.count(1)
@@ -224,6 +227,7 @@ def measure(samples):
     samples["memory (MiB)"].append(int((proc / "status").read_text().split("RssAnon:")[1].split()[0]) >> 10)
     samples["file descriptors"].append(len(os.listdir(proc / "fd")))
     samples["disk (MiB)"].append(int(shell("du -cm db? | tail -n 1").split()[0]))
+    samples["largest log (MiB)"].append(max(map(int, shell("du -sm db?/log | cut -f 1").split())))
     Path("resources.json").write_text(json.dumps(samples))
 
 
@@ -297,6 +301,8 @@ def check_growth(samples, minutes):
         quarters = [median(values[len(values) * it // 4 : len(values) * (it + 1) // 4]) for it in range(4)]
         print(f"{name}, median of each quarter: {quarters}")
         grown += [name] * (GROWTH_MAX * quarters[1] < quarters[3])
+    largest = max(samples["largest log (MiB)"])
+    assert largest <= LOG_MIB_MAX, f"a log has grown to {largest} MiB"
     if minutes < 60:
         print("SKIPPED soak-length: resources level off only in a run of an hour or more")
     else:

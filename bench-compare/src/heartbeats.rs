@@ -1,7 +1,7 @@
 //! The heartbeat load of a large Kubernetes cluster: every key gets a conditional update every ten
 //! seconds, under one watch with `prev_kv`. Latencies count from the scheduled time.
 //!
-//! Each round prints a line. An overloaded server is reported with the rate that it has reached.
+//! Each round prints a line. An incomplete run reports its figures, and then fails.
 
 use etcd_client::{Client, Compare, CompareOp, KvClient, Txn, TxnOp, WatchOptions};
 use futures_util::future::{try_join, try_join_all};
@@ -66,13 +66,13 @@ pub async fn run(args: HeartbeatArgs) -> Result<(), Box<dyn Error>> {
             reported = report(reported, PERIOD);
         }
     };
-    tokio::select! {
-        done = try_join(try_join_all(clients), watch) => drop(done?),
-        () = progress => println!("OVERLOADED: the run did not finish in time"),
-    }
+    let outcome = tokio::select! {
+        done = try_join(try_join_all(clients), watch) => done.map(drop),
+        () = progress => Err("responses or events are still missing at the deadline".into()),
+    };
     print!("total: ");
     report((0, 0), (start + PERIOD).elapsed());
-    Ok(())
+    outcome
 }
 
 fn summary(latencies: &mut [Duration], period: Duration) -> String {

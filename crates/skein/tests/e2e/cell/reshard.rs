@@ -221,7 +221,8 @@ fn a_change_of_the_number_that_waits_for_a_dead_peer_says_so_and_can_be_cancelle
         let text = second.command(&["status"]);
         text.contains("1 cohort becomes 2: 0 of 2 slices moved").then_some(text)
     });
-    assert!(status.contains("slice 1 is moving: ") && status.contains("; waiting for all old"), "{status}");
+    let reason = "; waiting for all old and new cohorts to receive the new atlas";
+    assert!(status.contains("slice 1 is moving: ") && status.contains(reason), "{status}");
     let planned = second.command(&["atlas", "plan", file]);
     assert!(planned.contains("nothing to change"), "{planned}");
     let cancelled = second.command(&["atlas", "cancel"]);

@@ -1,6 +1,7 @@
 //! Tests of restoring state other than rows, and of backup and restore rehearsals.
 
 use crate::cell::backups::{back_up, ends, files, path, restored, rows, solo};
+use crate::support::clock::Clock;
 use crate::support::peers::{Ground, Peer, replicate};
 use crate::support::shared::written;
 use crate::support::wire::Reply;
@@ -215,4 +216,35 @@ fn the_error_for_a_wrong_target_names_the_way_out() {
         let error = ends(code, &["backup", "list", target]);
         assert!(error.contains("next:") && !error.contains("secret"), "{error}");
     }
+}
+
+#[test]
+fn a_second_restore_never_starts_before_the_backups_of_the_first() {
+    let Some(clock) = Clock::new("+1d") else { return };
+    let ground = Ground::new();
+    let [target, first, second, third] = ["backups", "first", "second", "third"].map(|it| path(&ground, it));
+    let start_ahead =
+        |dir: &str| Peer { host: "", server: clock.start(&["--solo", "--init"], Path::new(dir)) };
+    let put = |peer: &Peer| written(&peer.put("/table/0x2?key=k", "1"));
+    back_up(&solo(&path(&ground, "original"), &[]), &[&target]);
+    let original = std::fs::read_dir(&target).unwrap().next().unwrap().unwrap().file_name();
+    let restore =
+        |code, dir| ends(code, &["restore", &target, dir, "--from-cell", original.to_str().unwrap()]);
+
+    back_up(&start_ahead(&path(&ground, "unrelated")), &[&target]);
+    restore(0, &first);
+
+    clock.set("+9");
+    let ahead = start_ahead(&first);
+    let seen = put(&ahead);
+    back_up(&ahead, &[&target]);
+    drop(ahead);
+    restore(0, &second);
+    assert!(seen < put(&solo(&second, &[])));
+
+    clock.set("+1h");
+    let ahead = start_ahead(&first);
+    put(&ahead);
+    back_up(&ahead, &[&target]);
+    assert!(restore(3, &third).contains("Correct the clock"));
 }

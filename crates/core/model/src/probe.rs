@@ -68,6 +68,8 @@ named! {
         WatcherBehind = "a watcher fell behind the retained changes",
         /// Crash recovery found a torn log tail, with complete records after a missing record.
         TornTail = "a torn tail was cut off a log",
+        /// Entries that could not be purged were copied to the end of the log.
+        EntriesRewritten = "old entries were copied to the end of a log",
         /// A crash interrupted a write to the control file.
         HalfControl = "half of a log's control file was damaged",
         /// A snapshot was postponed because the previous snapshot ran out of space.

@@ -13,9 +13,9 @@
 //!
 //! To read the code, start with [`mod@error`] and the on-disk format (`record`, `segment`,
 //! `control`). Continue with recovery (`recover`), in-memory state (`group`, `placement`,
-//! `sync_times`), and the running log (`shared`, `writer`, `segment_recycler`, `open`, `read`).
-//! Finish with the alternatives to the writer thread (`inline_write`, `manual_driver`) and
-//! [`mod@report`].
+//! `sync_times`), and the running log (`shared`, `writer`, `segment_recycler`, `open`, `read`,
+//! `rewrite`). Finish with the alternatives to the writer thread (`inline_write`, `manual_driver`)
+//! and [`mod@report`].
 
 mod control;
 pub mod error;
@@ -28,6 +28,7 @@ mod read;
 mod record;
 mod recover;
 pub mod report;
+mod rewrite;
 mod segment;
 mod segment_recycler;
 mod shared;
@@ -341,14 +342,14 @@ impl GroupLog {
     /// On error, nothing is queued and `done` is dropped without being called. May block while a
     /// segment is being prepared, unless [`GroupLog::reserve`] was called first.
     pub fn append(&self, entries: Vec<(u64, Bytes)>, done: Done) -> Result<(), LogError> {
-        let max = self.handle.shared.options.record_bytes_max();
-        for (_, payload) in &entries {
-            let bytes = padded((RECORD_HEADER + ENTRY_PREFIX + payload.len()) as u64);
-            if max < bytes {
-                return Err(LogError::TooLarge { bytes, max });
-            }
-        }
+        entries.iter().try_for_each(|(_, payload)| self.check_entry(payload))?;
         self.submit(Work::Entries(entries), done)
+    }
+
+    fn check_entry(&self, payload: &[u8]) -> Result<(), LogError> {
+        let max = self.handle.shared.options.record_bytes_max();
+        let bytes = padded((RECORD_HEADER + ENTRY_PREFIX + payload.len()) as u64);
+        if max < bytes { Err(LogError::TooLarge { bytes, max }) } else { Ok(()) }
     }
 
     /// Returns a permit to run the next write round on the calling thread, if nothing is queued or

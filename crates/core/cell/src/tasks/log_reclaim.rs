@@ -3,17 +3,24 @@
 //! The groups on a drive share one log, which reuses its segments oldest first. A single old entry
 //! of a quiet group pins everything after it, and a group checkpoints automatically only after many
 //! entries of its own. This task therefore checkpoints every group when the log has grown beyond
-//! what one busy group needs.
+//! what one busy group needs. It then copies old entries that could not be purged, such as those of
+//! a cohort without a quorum, to the end of the log.
 
 use crate::peer::handle::Cell;
 use crate::peer::jobs::JobReport;
 use crate::rules::drives::PRIMARY;
 use crate::tasks::runner::{Job, JobResult, Next};
+use skein_storage::blocking;
+use skein_storage::log::Log;
 use std::collections::BTreeMap;
+use std::error::Error;
 use std::time::Duration;
+use tokio::sync::oneshot;
 
 /// The interval between checks.
 const PERIOD: Duration = Duration::from_secs(2);
+/// The maximum number of batches that one check copies within a log.
+const BATCHES_MAX: usize = 256;
 
 /// The job `reclaim-log`.
 #[derive(Default)]
@@ -51,15 +58,45 @@ impl Job for ReclaimLog {
             }
             *left = drive.log.stats().bytes_on_disk;
         }
+        let usual = usual_bytes(peer.options.checkpoint_log_bytes, peer.options.log_segment_bytes);
+        for drive in peer.drive_set.working() {
+            for _ in 0..BATCHES_MAX {
+                if *peer.stopping.borrow() || drive.log.stats().bytes_on_disk <= usual {
+                    break;
+                }
+                match rewrite_batch(drive.log.clone()).await {
+                    Ok(true) => continue,
+                    Ok(false) => {}
+                    Err(error) => {
+                        report.error(format!("cannot compact the log of drive {}: {error}", drive.id))
+                    }
+                }
+                break;
+            }
+        }
         Ok(Next::Every(PERIOD))
     }
 }
 
-/// Whether the log is longer than one busy group needs, including spare segments, and has grown
-/// since the last round.
+/// Copies a batch of old entries, and waits until it is durable. Returns false if there was none.
+async fn rewrite_batch(log: Log) -> Result<bool, Box<dyn Error + Send + Sync>> {
+    let (sender, durable) = oneshot::channel();
+    let done = Box::new(|result| drop(sender.send(result)));
+    let has_batch = blocking(move || log.rewrite_old_entries(done)).await??;
+    if has_batch {
+        durable.await??;
+    }
+    Ok(has_batch)
+}
+
+/// The size of the log that one busy group needs, including spare segments.
+fn usual_bytes(checkpoint: u64, segment: u64) -> u64 {
+    checkpoint.saturating_mul(2).saturating_add(segment.saturating_mul(3))
+}
+
+/// Whether the log is longer than usual, and has grown since the last round.
 fn is_due(bytes: u64, left: u64, checkpoint: u64, segment: u64) -> bool {
-    let usual = checkpoint.saturating_mul(2).saturating_add(segment.saturating_mul(3));
-    usual < bytes && left.saturating_add(checkpoint.max(segment)) <= bytes
+    usual_bytes(checkpoint, segment) < bytes && left.saturating_add(checkpoint.max(segment)) <= bytes
 }
 
 #[cfg(test)]

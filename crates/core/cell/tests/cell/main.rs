@@ -5,6 +5,7 @@
 mod batches;
 mod drives;
 mod jobs;
+mod log_size;
 mod long_watch;
 mod many;
 mod one;

@@ -75,6 +75,7 @@ pub struct Peers {
     /// See [`CellOptions::change_logs_bytes_max`].
     pub change_logs_bytes_max: usize,
     pub log_segment_bytes: u64,
+    pub checkpoint_log_bytes: u64,
     /// The memory budget for newly started peers.
     pub memory: MemoryBudget,
 }
@@ -90,6 +91,7 @@ impl Peers {
             copy_rate: CopyRate::default(),
             change_logs_bytes_max: 64 << 20,
             log_segment_bytes: 4 << 20,
+            checkpoint_log_bytes: 96 << 20,
             memory: MemoryBudget::new(64 << 20),
         }
     }
@@ -116,6 +118,7 @@ impl Peers {
             network: Arc::new(plug),
             drives: Some(Arc::new(drives)),
             log_segment_bytes: self.log_segment_bytes,
+            checkpoint_log_bytes: self.checkpoint_log_bytes,
             memory: self.memory.clone(),
             disk_reserve_bytes: 0,
             copy_rate: self.copy_rate,
@@ -201,6 +204,11 @@ impl Peers {
         for cell in self.cells.values() {
             cell.shutdown(Duration::from_secs(2)).await;
         }
+    }
+
+    /// The number of files in the host's log.
+    pub fn log_files(&self, host: u64) -> usize {
+        self.drives[&host].1.log_disk().list().unwrap().len()
     }
 
     /// The number of stores on the host.

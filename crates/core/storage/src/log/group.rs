@@ -1,7 +1,7 @@
 //! The in-memory index of one Raft group's entries in the log: the location of each entry, and a
 //! cache of recent payloads.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use bytes::Bytes;
@@ -35,6 +35,10 @@ pub(super) struct GroupMemory {
     /// these are entries whose segments were deleted. No slots are allocated for them, because the
     /// span was read from disk and has not been verified.
     missing: u64,
+    /// During recovery, the copies that were found for missing entries, by index.
+    copies: BTreeMap<u64, Slot>,
+    /// No entry from this index on was rewritten, so these entries are stored in index order.
+    ordered_from: u64,
     /// The remaining entries in `summary.span`, in order.
     slots: VecDeque<Slot>,
     /// The cumulative record size of all entries appended and not truncated, in bytes. Each slot
@@ -92,8 +96,56 @@ impl GroupMemory {
         self.append(index, slot);
     }
 
+    /// Changes the location of an entry to that of its durable copy.
+    pub fn relocate(&mut self, index: u64, segment: Arc<Segment>, offset: u32) {
+        self.ordered_from = self.ordered_from.max(index + 1);
+        if let Some(slot) = self.slot_mut(index) {
+            (slot.segment, slot.offset) = (Some(segment), offset);
+        }
+    }
+
+    /// Applies a copy found on disk. Returns false if the group has no matching entry.
+    pub fn copy_found(
+        &mut self,
+        index: u64,
+        op: u64,
+        segment: Arc<Segment>,
+        offset: u32,
+        length: u32,
+    ) -> bool {
+        let exists = self.summary.span.is_some_and(|(first, last)| (first..=last).contains(&index));
+        match self.slot(index) {
+            Some(slot) if slot.length == length => self.relocate(index, segment, offset),
+            None if exists => {
+                self.ordered_from = self.ordered_from.max(index + 1);
+                let slot =
+                    Slot { op, bytes_through: 0, segment: Some(segment), offset, length, payload: None };
+                self.copies.insert(index, slot);
+            }
+            _ => return false,
+        }
+        true
+    }
+
+    /// Ends recovery by replacing missing entries with their copies.
+    pub fn adopt_copies(&mut self) {
+        let mut copies = std::mem::take(&mut self.copies);
+        while let Some(slot) =
+            self.first_missing().and_then(|first| copies.remove(&(first + self.missing - 1)))
+        {
+            self.slots.push_front(slot);
+            self.missing -= 1;
+        }
+        self.bytes_ever = 0;
+        for slot in &mut self.slots {
+            self.bytes_ever += u64::from(slot.length);
+            slot.bytes_through = self.bytes_ever;
+        }
+    }
+
     /// Initialises the group from the state record at the start of the oldest segment. Any entries
-    /// that the record refers to were in deleted segments, so a later record must purge them.
+    /// that the record refers to were in deleted segments, so later records must purge or rewrite
+    /// them.
     pub fn install(&mut self, summary: &Summary) {
         self.summary = summary.clone();
         self.slots.clear();
@@ -151,8 +203,18 @@ impl GroupMemory {
 
     /// The oldest generation that holds one of the entries. Unwritten entries do not count.
     pub fn oldest_generation(&self) -> Option<u64> {
-        // Entries are written in index order, so the first entry is in the oldest segment.
-        self.slots.front()?.segment.as_ref().map(|segment| segment.generation)
+        let (first, _) = self.summary.span?;
+        let candidates = self.written().take_while(|(index, ..)| *index <= self.ordered_from.max(first));
+        candidates.map(|(_, generation, _)| generation).min()
+    }
+
+    /// The index, generation and slot of each entry that has been written, in index order.
+    pub fn written(&self) -> impl Iterator<Item = (u64, u64, &Slot)> {
+        let first = self.summary.span.map_or(0, |(first, _)| first + self.missing);
+        self.slots
+            .iter()
+            .zip(first..)
+            .map_while(|(slot, index)| Some((index, slot.segment.as_ref()?.generation, slot)))
     }
 
     /// The total record size of the entries after `index`, in bytes.

@@ -14,7 +14,7 @@ use crate::disk::Disk;
 /// The maximum size of a single disk read that covers several neighbouring entries, in bytes.
 const RUN_BYTES: u64 = 1 << 20;
 
-struct ReadWanted {
+pub(super) struct ReadWanted {
     index: u64,
     op: u64,
     length: u32,
@@ -34,9 +34,17 @@ pub(super) fn read(
     range: Range<u64>,
     bytes_max: usize,
 ) -> Result<Vec<(u64, Bytes)>, LogError> {
-    let wanted = choose(group, range, bytes_max);
+    fetch(disk, group, &choose(group, range, bytes_max))
+}
+
+/// Reads located entries, which may have been removed or rewritten since.
+pub(super) fn fetch(
+    disk: &dyn Disk,
+    group: &Group,
+    wanted: &[ReadWanted],
+) -> Result<Vec<(u64, Bytes)>, LogError> {
     let mut entries = Vec::with_capacity(wanted.len());
-    let mut rest = wanted.as_slice();
+    let mut rest = wanted;
     while let Some(next) = rest.first() {
         match &next.source {
             ReadSource::Memory(payload) => {
@@ -55,7 +63,8 @@ pub(super) fn read(
     Ok(entries)
 }
 
-fn choose(group: &Group, range: Range<u64>, bytes_max: usize) -> Vec<ReadWanted> {
+/// Locates the entries to read.
+pub(super) fn choose(group: &Group, range: Range<u64>, bytes_max: usize) -> Vec<ReadWanted> {
     let memory = group.lock();
     let Some((first, last)) = memory.summary.span else { return Vec::new() };
     let mut wanted = Vec::new();
@@ -84,7 +93,8 @@ fn choose(group: &Group, range: Range<u64>, bytes_max: usize) -> Vec<ReadWanted>
 fn run_length(wanted: &[ReadWanted], segment: &Arc<Segment>, start: u64) -> usize {
     let inside = wanted.iter().position(|wanted| match &wanted.source {
         ReadSource::Disk { segment: other, at } => {
-            !Arc::ptr_eq(segment, other) || RUN_BYTES < at + u64::from(wanted.length) - start
+            // A rewritten entry can be stored after its successors.
+            !Arc::ptr_eq(segment, other) || *at < start || RUN_BYTES < at + u64::from(wanted.length) - start
         }
         ReadSource::Memory(_) => true,
     });
@@ -110,7 +120,7 @@ fn read_run(
         let from = (at - start) as usize;
         let to = from + wanted.length as usize;
         let found = match buffer.get(from..to.min(read)).map(|bytes| decode(segment.seed, bytes)) {
-            Some(Ok((head, Body::Entry { index, payload })))
+            Some(Ok((head, Body::Entry { index, payload } | Body::Rewrite { index, payload })))
                 if (head.group, index) == (group.id, wanted.index) =>
             {
                 // An entry must not pin the memory of its neighbours.
@@ -125,10 +135,15 @@ fn read_run(
             Some(Err(damage)) => damage.to_string(),
             None => "the end of the file".to_owned(),
         };
-        // Before reporting corruption, check that the entry still exists. If it was purged or
-        // overwritten during the read, its segment may have been recycled.
-        let still_there = group.lock().slot(wanted.index).is_some_and(|slot| slot.op == wanted.op);
-        if !still_there {
+        // If the entry was removed or rewritten during the read, its segment may have been recycled.
+        let slot = group.lock().slot(wanted.index).filter(|slot| slot.op == wanted.op).cloned();
+        let Some(slot) = slot else { return Ok(false) };
+        if let Some(newer) = slot.segment.filter(|it| segment.generation < it.generation) {
+            let at = u64::from(slot.offset) * ALIGN;
+            let copy = ReadWanted { source: ReadSource::Disk { segment: newer.clone(), at }, ..*wanted };
+            if read_run(disk, group, &newer, at, &[copy], entries)? {
+                continue;
+            }
             return Ok(false);
         }
         let expected = format!("entry {} of group {}", wanted.index, group.id);

@@ -80,6 +80,8 @@ pub(super) enum Body<'a> {
     End,
     /// Deletes all of the group's state.
     Forget,
+    /// A copy of an existing entry, which supersedes its earlier record. Encoded like `Entry`.
+    Rewrite { index: u64, payload: &'a [u8] },
 }
 
 /// A group's state without its entries.
@@ -231,6 +233,7 @@ impl Body<'_> {
             Body::Mark => 7,
             Body::End => 8,
             Body::Forget => 9,
+            Body::Rewrite { .. } => 10,
         }
     }
 }
@@ -267,7 +270,7 @@ pub(super) fn encode_head<'a>(
     out.extend_from_slice(&group.to_le_bytes());
     out.extend_from_slice(&[body.kind(), 0, 0, 0, 0, 0, 0, 0]);
     match body {
-        Body::Entry { index, payload } => {
+        Body::Entry { index, payload } | Body::Rewrite { index, payload } => {
             out.extend_from_slice(&index.to_le_bytes());
             rest = payload;
         }
@@ -309,7 +312,7 @@ pub(super) fn may_begin(bytes: &[u8], sequences: &Range<u64>) -> bool {
     let mut sequence = [0; 8];
     sequence.copy_from_slice(&bytes[8..16]);
     sequences.contains(&u64::from_le_bytes(sequence))
-        && (1..=9).contains(&bytes[32])
+        && (1..=10).contains(&bytes[32])
         && bytes[33..RECORD_HEADER] == [0; 7]
 }
 
@@ -358,6 +361,7 @@ pub(super) fn decode(seed: u32, bytes: &[u8]) -> Result<(RecordHead, Body<'_>), 
         7 if rest.is_empty() => Body::Mark,
         8 if rest.is_empty() => Body::End,
         9 if rest.is_empty() => Body::Forget,
+        10 => Body::Rewrite { index: take_index(&mut rest).ok_or(bad)?, payload: rest },
         3 | 7 | 8 | 9 => return Err(bad),
         unknown => return Err(RecordDamage::Kind(unknown)),
     };
@@ -373,6 +377,7 @@ mod tests {
     #[derive(Clone, Debug)]
     enum Owned {
         Entry(u64, Vec<u8>),
+        Rewrite(u64, Vec<u8>),
         Vote(Vec<u8>),
         Truncate(Option<u64>),
         Purge(u64, Vec<u8>),
@@ -387,6 +392,7 @@ mod tests {
         fn body(&self) -> Body<'_> {
             match self {
                 Owned::Entry(index, payload) => Body::Entry { index: *index, payload },
+                Owned::Rewrite(index, payload) => Body::Rewrite { index: *index, payload },
                 Owned::Vote(vote) => Body::Vote(vote),
                 Owned::Truncate(after) => Body::Truncate { after: *after },
                 Owned::Purge(index, log_id) => Body::Purge { index: *index, log_id },
@@ -422,6 +428,7 @@ mod tests {
         prop_oneof![
             (0..u64::MAX, proptest::collection::vec(any::<u8>(), 0..300))
                 .prop_map(|(index, payload)| Owned::Entry(index, payload)),
+            (0..u64::MAX, blob()).prop_map(|(index, payload)| Owned::Rewrite(index, payload)),
             blob().prop_map(Owned::Vote),
             any::<Option<u64>>().prop_map(Owned::Truncate),
             (0..u64::MAX, blob()).prop_map(|(index, log_id)| Owned::Purge(index, log_id)),
@@ -495,6 +502,39 @@ mod tests {
         ] {
             assert_eq!(refused(1, 0, body), Some(RecordDamage::Body(kind)));
         }
+    }
+
+    #[test]
+    fn the_encodings_match_the_golden_file() {
+        let state = Summary {
+            vote: Some("vote".into()),
+            purged: Some((4, "id".into())),
+            committed: Some("hint".into()),
+            span: Some((5, 6)),
+        };
+        let bodies = [
+            Body::Entry { index: 5, payload: b"entry" },
+            Body::Vote(b"vote"),
+            Body::Truncate { after: None },
+            Body::Truncate { after: Some(6) },
+            Body::Purge { index: 4, log_id: b"id" },
+            Body::Committed(b"hint"),
+            Body::State(state),
+            Body::Mark,
+            Body::End,
+            Body::Forget,
+            Body::Rewrite { index: 5, payload: b"entry" },
+        ];
+        skein_testkit::golden::check_values(
+            "log_records",
+            crate::log::segment::SEGMENT_VERSION,
+            &bodies,
+            |body| {
+                let mut out = Vec::new();
+                encode(&mut out, seed(9, 1), 8, 7, 3, body);
+                out.into()
+            },
+        );
     }
 
     #[test]

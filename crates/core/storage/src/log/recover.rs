@@ -226,6 +226,7 @@ impl LogWalk<'_> {
                 });
             }
         };
+        self.groups.values_mut().for_each(GroupMemory::adopt_copies);
         self.check_whole()?;
         Ok(Scan {
             control: self.control,
@@ -367,6 +368,13 @@ impl LogWalk<'_> {
                         let Some((.., dropped)) = self.recent.pop_front() else { break };
                         self.recent_bytes -= dropped.len() + CACHED_OVERHEAD;
                     }
+                }
+            }
+            Body::Rewrite { index, .. } => {
+                let units = (place.at / ALIGN) as u32;
+                if !group.copy_found(index, head.sequence, place.segment.clone(), units, head.length) {
+                    let expected = format!("a copy of an existing entry of group {}", head.group);
+                    return Err(contradiction(expected, format!("a different entry {index}")));
                 }
             }
             Body::Vote(vote) => group.summary.vote = Some(Bytes::copy_from_slice(vote)),

@@ -14,6 +14,7 @@ use super::group::{Group, GroupMemory};
 use super::manual_driver::ManuallyDriven;
 use super::placement::Placement;
 use super::record::{ENTRY_PREFIX, RECORD_HEADER, Summary, peek_sequence, record_bytes};
+use super::rewrite::EntryCopy;
 use super::segment::Segment;
 use super::segment_recycler;
 use super::sync_times::SyncTimes;
@@ -29,6 +30,7 @@ const ROOM_WITHIN: Duration = Duration::from_secs(1);
 /// A log operation.
 pub(super) enum Work {
     Entries(Vec<(u64, Bytes)>),
+    Rewrite(Vec<EntryCopy>),
     Vote(Bytes),
     Truncate(Option<u64>),
     Purge { index: u64, log_id: Bytes },
@@ -38,13 +40,13 @@ pub(super) enum Work {
 
 impl Work {
     fn frees_segments(&self) -> bool {
-        matches!(self, Work::Truncate(_) | Work::Purge { .. } | Work::Forget)
+        matches!(self, Work::Truncate(_) | Work::Purge { .. } | Work::Forget | Work::Rewrite(_))
     }
 
-    /// The record size in bytes, for operations other than entry appends.
+    /// The record size in bytes, for operations without entries.
     fn single_record_bytes(&self) -> Option<u64> {
         let body = match self {
-            Work::Entries(_) => return None,
+            Work::Entries(_) | Work::Rewrite(_) => return None,
             Work::Vote(blob) | Work::Committed(blob) => blob.len(),
             Work::Truncate(_) => 8,
             Work::Forget => 0,
@@ -169,11 +171,20 @@ impl Shared {
     }
 
     /// Queues an operation for a group. The group's in-memory state is updated immediately.
-    pub fn submit(&self, group: &Arc<Group>, work: Work, mut done: Option<Done>) -> Result<(), LogError> {
+    pub fn submit(&self, group: &Arc<Group>, mut work: Work, mut done: Option<Done>) -> Result<(), LogError> {
         loop {
             let mut memory = group.lock();
             if let Work::Entries(entries) = &work {
                 check_order(group.id, &memory, entries)?;
+            }
+            if let Work::Rewrite(copies) = &mut work {
+                // A copy must not overwrite the entry that has replaced its original.
+                copies.retain(|copy| memory.slot(copy.index).is_some_and(|slot| slot.op == copy.op));
+                if copies.is_empty() {
+                    drop(memory);
+                    done.into_iter().for_each(|done| done(Ok(())));
+                    return Ok(());
+                }
             }
             let mut queue = lock(&self.queue);
             queue.check()?;
@@ -182,8 +193,10 @@ impl Shared {
             let hint = hint.filter(|_| memory.hint_unwritten && !matches!(work, Work::Forget));
             let hint_bytes = hint.as_ref().map(|hint| record_bytes(hint.len() as u64));
             let entries: &[(u64, Bytes)] = if let Work::Entries(entries) = &work { entries } else { &[] };
-            let entry_bytes =
-                entries.iter().map(|(_, payload)| record_bytes((ENTRY_PREFIX + payload.len()) as u64));
+            let copies: &[EntryCopy] = if let Work::Rewrite(copies) = &work { copies } else { &[] };
+            let payloads =
+                entries.iter().map(|(_, payload)| payload).chain(copies.iter().map(|it| &it.payload));
+            let entry_bytes = payloads.map(|payload| record_bytes((ENTRY_PREFIX + payload.len()) as u64));
             let sizes = hint_bytes.into_iter().chain(work.single_record_bytes()).chain(entry_bytes);
             if let Err(short) = queue.room.place(sizes) {
                 // Release the group's lock before waiting, because the segment recycler also
@@ -453,7 +466,7 @@ fn apply(memory: &mut GroupMemory, work: &Work, op: u64) {
         Work::Vote(vote) => memory.summary.vote = Some(vote.clone()),
         Work::Truncate(after) => memory.truncate_after(*after),
         Work::Purge { index, log_id } => memory.purge(*index, log_id.clone()),
-        Work::Committed(_) => {}
+        Work::Committed(_) | Work::Rewrite(_) => {}
         Work::Forget => *memory = GroupMemory::default(),
     }
 }

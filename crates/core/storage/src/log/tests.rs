@@ -8,6 +8,7 @@ mod groups;
 mod inline_writes;
 mod manual_driver;
 mod recycle;
+mod rewrite;
 mod space;
 
 use std::collections::BTreeMap;

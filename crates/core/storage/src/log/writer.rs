@@ -10,6 +10,7 @@ use super::error::LogError;
 use super::group::Cache;
 use super::lock;
 use super::record::{ALIGN, Body, ENTRY_PREFIX, RECORD_HEADER, Summary, encode, encode_head, record_bytes};
+use super::rewrite::EntryCopy;
 use super::segment::{SEGMENT_HEADER, Segment};
 use super::shared::{LastRecord, Op, Queue, Shared, Work};
 
@@ -55,6 +56,8 @@ pub(super) struct Writer {
 struct Placed {
     op: usize,
     index: u64,
+    /// For a copy, the ID of the append that wrote the original.
+    copy_of: Option<u64>,
     segment: Arc<Segment>,
     /// The record's offset in the segment, in units of the record alignment.
     offset: u32,
@@ -241,9 +244,14 @@ impl Writer {
                     let body = Body::Entry { index: *index, payload };
                     let at = self.put_fitting(id, &body, ENTRY_PREFIX + payload.len())?;
                     self.groups.entry(id).or_default().append(*index);
-                    let offset = (at / ALIGN) as u32;
-                    let segment = self.segment.clone();
-                    self.placed.push(Placed { op: number, index: *index, segment, offset });
+                    self.note_place(number, *index, None, at);
+                }
+            }
+            Work::Rewrite(copies) => {
+                for EntryCopy { index, op, payload } in copies {
+                    let body = Body::Rewrite { index: *index, payload };
+                    let at = self.put_fitting(id, &body, ENTRY_PREFIX + payload.len())?;
+                    self.note_place(number, *index, Some(*op), at);
                 }
             }
             Work::Vote(vote) => {
@@ -269,6 +277,11 @@ impl Writer {
             }
         }
         Ok(())
+    }
+
+    fn note_place(&mut self, op: usize, index: u64, copy_of: Option<u64>, at: u64) {
+        let (segment, offset) = (self.segment.clone(), (at / ALIGN) as u32);
+        self.placed.push(Placed { op, index, copy_of, segment, offset });
     }
 
     /// Adds a record to this segment, or to the next one if it does not fit. Returns its offset.
@@ -439,7 +452,11 @@ impl Writer {
             let op = &ops[placed.op];
             let mut memory = op.group.lock();
             // Skip an entry that was truncated, purged or replaced while it was being written.
-            if let Some(slot) = memory.slot_mut(placed.index).filter(|slot| slot.op == op.id) {
+            let append = placed.copy_of.unwrap_or(op.id);
+            let Some(slot) = memory.slot_mut(placed.index).filter(|slot| slot.op == append) else { continue };
+            if placed.copy_of.is_some() {
+                memory.relocate(placed.index, placed.segment, placed.offset);
+            } else {
                 slot.segment = Some(placed.segment);
                 slot.offset = placed.offset;
                 let payload_bytes = slot.length - (RECORD_HEADER + ENTRY_PREFIX) as u32;

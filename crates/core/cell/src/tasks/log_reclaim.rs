@@ -16,11 +16,14 @@ use std::collections::BTreeMap;
 use std::error::Error;
 use std::time::Duration;
 use tokio::sync::oneshot;
+use tokio::time::timeout;
 
 /// The interval between checks.
 const PERIOD: Duration = Duration::from_secs(2);
 /// The maximum number of batches that one check copies within a log.
 const BATCHES_MAX: usize = 256;
+/// How long to wait for a batch to become durable.
+const SYNC_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The job `reclaim-log`.
 #[derive(Default)]
@@ -58,6 +61,7 @@ impl Job for ReclaimLog {
             }
             *left = drive.log.stats().bytes_on_disk;
         }
+        let mut result: JobResult = Ok(Next::Every(PERIOD));
         let usual = usual_bytes(peer.options.checkpoint_log_bytes, peer.options.log_segment_bytes);
         for drive in peer.drive_set.working() {
             for _ in 0..BATCHES_MAX {
@@ -68,13 +72,13 @@ impl Job for ReclaimLog {
                     Ok(true) => continue,
                     Ok(false) => {}
                     Err(error) => {
-                        report.error(format!("cannot compact the log of drive {}: {error}", drive.id))
+                        result = Err(format!("cannot compact the log of drive {}: {error}", drive.id).into());
                     }
                 }
                 break;
             }
         }
-        Ok(Next::Every(PERIOD))
+        result
     }
 }
 
@@ -84,7 +88,8 @@ async fn rewrite_batch(log: Log) -> Result<bool, Box<dyn Error + Send + Sync>> {
     let done = Box::new(|result| drop(sender.send(result)));
     let has_batch = blocking(move || log.rewrite_old_entries(done)).await??;
     if has_batch {
-        durable.await??;
+        // A hung drive must not hold up the others.
+        timeout(SYNC_TIMEOUT, durable).await.map_err(|_| "the drive is not responding")???;
     }
     Ok(has_batch)
 }

@@ -10,7 +10,7 @@ use serde_json::json;
 use skein_api::format::moment;
 use skein_api::tables::{RewindBody, TableLine};
 use skein_backup::source::{self, Replacement};
-use skein_backup::{BackupError, RestoreError, RestoreOptions, Snapshot, block};
+use skein_backup::{BackupError, Repository, RestoreError, RestoreOptions, Snapshot, block};
 use skein_cell::CellOptions;
 use skein_cli::admin::{connection, parse, request, unreachable};
 use skein_cli::args::AdminArgs;
@@ -27,13 +27,15 @@ use skein_model::{CellId, HostId, KeyRange, TableId, TxClock};
 use std::collections::BTreeSet;
 use std::io::IsTerminal as _;
 use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, UNIX_EPOCH};
 use tokio::runtime::{Builder, Runtime};
 
 /// The maximum number of attempts to send a batch of rows while the cell is unavailable.
 const TRIES: u32 = 20;
 /// The uncompressed size of a batch of rows, excluding its last row.
 const CHUNK_BYTES: usize = 256 << 10;
+/// How far a backup may be ahead of this machine's clock, in microseconds.
+const CLOCK_OFFSET_MAX_MICROS: u64 = 10_000_000;
 
 /// Runs `skein restore`.
 pub fn run(args: &RestoreArgs) -> Result<Exit, CliError> {
@@ -47,6 +49,7 @@ pub fn run(args: &RestoreArgs) -> Result<Exit, CliError> {
                     at: args.at,
                     cohorts: args.cohorts,
                     history: args.history,
+                    ignore_clock: args.ignore_clock,
                     without: &args.without,
                     ids,
                 },
@@ -121,6 +124,36 @@ async fn snapshot(repository: &RepositoryArgs, at: Option<TxClock>) -> Result<Sn
     async { find(repository).await?.snapshot(at).await }.await.map_err(cannot("restore"))
 }
 
+/// Returns the timestamp of the newest backup of any cell in the target, or fails if it is too far
+/// in the future.
+///
+/// Any of these cells may result from an earlier restore, so the new cell must start later.
+/// However, either clock may be the wrong one, and a future timestamp would expire rows early.
+async fn check_clock(repository: &Repository) -> Result<TxClock, CliError> {
+    let mut newest = TxClock::ZERO;
+    for other in repository.all_in_target().await.map_err(cannot("restore"))? {
+        let cell = other.cell();
+        match other.timeline().await {
+            Ok(timeline) => newest = timeline.all().last().map_or(newest, |id| newest.max(id.until)),
+            // The credentials may cover only one cell.
+            Err(error) => {
+                output::err(format_args!("warning: cannot compare the clock with cell {cell}: {error}"))
+            }
+        }
+        let now = TxClock(UNIX_EPOCH.elapsed().unwrap_or_default().as_micros() as u64);
+        if now.0 + CLOCK_OFFSET_MAX_MICROS < newest.0 {
+            let (newest, now) = (moment(newest), moment(now));
+            return Err(CliError::new(Exit::Config, "cannot restore")
+                .because(format!("cell {cell} has a backup from {newest}, but this machine's time is {now}"))
+                .next(
+                    "correct the clock. If it is correct, use `skein restore --ignore-clock`; timestamps \
+                     and etcd revisions may then be lower than those that clients have seen",
+                ));
+        }
+    }
+    Ok(newest)
+}
+
 /// The options for restoring a whole cell. The default is its latest recovery point, unmodified.
 #[derive(Clone, Copy, Default)]
 struct Choices<'a> {
@@ -128,12 +161,16 @@ struct Choices<'a> {
     at: Option<TxClock>,
     cohorts: Option<usize>,
     history: bool,
+    ignore_clock: bool,
     ids: Option<(HostId, CellId)>,
 }
 
 fn into_directory(repository: &RepositoryArgs, choices: Choices<'_>, dir: &Path) -> Result<Report, CliError> {
     let (began, runtime) = (Instant::now(), crate::runtime(&mut Builder::new_multi_thread())?);
-    let snapshot = runtime.block_on(snapshot(repository, choices.at))?;
+    let mut snapshot = runtime.block_on(snapshot(repository, choices.at))?;
+    if !choices.ignore_clock {
+        snapshot.newest = snapshot.newest.max(runtime.block_on(check_clock(&snapshot.repository))?);
+    }
     let settings = &snapshot.settings;
     let apps = runtime.block_on(snapshot.apps());
     let apps =

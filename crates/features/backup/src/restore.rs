@@ -32,8 +32,6 @@ const WITHIN: Duration = Duration::from_secs(60);
 /// The minimum amount of row data between checkpoints, in bytes. As the restore progresses, the
 /// interval grows to a sixteenth of the data loaded so far.
 const CHECKPOINT_BYTES: usize = 16 << 20;
-/// How far a restore advances the clock to pass the timestamps of a related cell, in microseconds.
-const CLOCK_OFFSET_MAX_MICROS: u64 = 10_000_000;
 /// The file in which an unfinished restore records its progress.
 pub const CHECKPOINT_FILE: &str = "restore.checkpoint";
 const CHECKPOINT_KIND: skein_files::Kind =
@@ -199,11 +197,10 @@ async fn prepare(
     shape: RestoreOptions,
     task: String,
 ) -> Result<(Arc<dyn Drives>, Checkpoint), RestoreError> {
-    let newest = newest_timestamp(snapshot, TxClock((options.wall)())).await?;
     let cell = open(options.clone()).await?;
     // Set the new cell's clock to a value later than any timestamp that the old cell could have
     // issued. Those timestamps may have been up to `CEILING_LEAD_MICROS` ahead of the wall clock.
-    let start = TxClock(cell.wall().0.max(newest.0) + CEILING_LEAD_MICROS);
+    let start = TxClock(cell.wall().0.max(snapshot.newest.0) + CEILING_LEAD_MICROS);
     let founded = found(&cell, snapshot, shape, start).await;
     let drives = cell.admin().directory();
     let closed = cell.shutdown(WITHIN).await;
@@ -227,23 +224,6 @@ async fn prepare(
         drives,
         Checkpoint { task, start, groups, needs_setup, pass: 0, key: Bytes::new(), rows: 0, bytes: 0 },
     ))
-}
-
-/// The latest timestamp that clients are known to have seen, also after earlier restores. Fencing
-/// tokens and etcd revisions increase only if the new cell starts later.
-async fn newest_timestamp(snapshot: &Snapshot, wall: TxClock) -> Result<TxClock, BackupError> {
-    let known = wall.max(snapshot.newest);
-    match snapshot.repository.newest_of_relatives(known).await? {
-        None => Ok(known),
-        Some((newest, _)) if newest.0 - known.0 <= CLOCK_OFFSET_MAX_MICROS => Ok(newest),
-        // Either clock may be wrong, and adopting a future timestamp would expire rows early.
-        Some((newest, cell)) => Err(BackupError::Config(format!(
-            "this machine's clock is {} s behind the newest backup of cell {cell}, which has the same \
-             origin, so timestamps and etcd revisions would decrease. Correct the clock. If that cell's \
-             clock was wrong, restore from a target without its folder, and discard its fencing tokens",
-            (newest.0 - wall.0) / 1_000_000
-        ))),
-    }
 }
 
 fn has_unique_index(cell: &Cell) -> bool {

@@ -23,12 +23,13 @@ const PATIENCE: Duration = Duration::from_secs(120);
 
 /// A cell's state at one point in time.
 pub struct Snapshot {
-    pub(crate) repository: Repository,
+    /// The backups from which the state is read.
+    pub repository: Repository,
     /// The backup chain, newest first. The last element is a full backup.
     pub(crate) chain: Vec<Manifest>,
     /// The snapshot's timestamp.
     pub at: TxClock,
-    /// The latest timestamp of any of the cell's backups.
+    /// The timestamp after which a restored cell starts: at least that of the cell's newest backup.
     pub newest: TxClock,
     /// The users and schedule from the newest readable backup, so that restoring an earlier state
     /// does not reinstate revoked tokens.

@@ -24,7 +24,7 @@ use object_store::prefix::PrefixStore;
 use object_store::{ObjectStore, ObjectStoreExt, RetryConfig};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use skein_model::{CellVersion, TxClock};
+use skein_model::CellVersion;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
@@ -194,14 +194,6 @@ impl Target {
     }
 }
 
-/// Ignores all but transient errors, because other cells may have other keys and permissions.
-fn if_readable<T>(result: Result<T, BackupError>) -> Result<Option<T>, BackupError> {
-    match result {
-        Err(error @ BackupError::Target { passing: true, .. }) => Err(error),
-        result => Ok(result.ok()),
-    }
-}
-
 fn device(path: &str) -> Option<u64> {
     std::fs::metadata(path).ok().map(|found| std::os::unix::fs::MetadataExt::dev(&found))
 }
@@ -248,28 +240,9 @@ impl Repository {
         &self.cell
     }
 
-    /// The latest backup timestamp after `after` among the cells in the target that descend from
-    /// the same original cell as this one, and the name of the cell that has it.
-    pub(crate) async fn newest_of_relatives(
-        &self,
-        after: TxClock,
-    ) -> Result<Option<(TxClock, String)>, BackupError> {
-        let (mut later, mut parents) = (Vec::new(), BTreeMap::new());
-        for cell in self.target.cells().await? {
-            let repository = self.target.of(&cell);
-            let ids = if_readable(repository.ids_in("backups").await)?.unwrap_or_default();
-            // The newest manifest may be damaged, or need a later release.
-            for id in ids.last().into_iter().chain(ids.first()) {
-                if let Some(manifest) = if_readable(repository.manifest(*id).await)? {
-                    parents.extend(manifest.cut.restored.map(|(from, _)| (cell.clone(), from)));
-                    break;
-                }
-            }
-            later.extend(ids.last().filter(|id| after < id.until).map(|id| (id.until, cell)));
-        }
-        let original =
-            |cell| std::iter::successors(Some(cell), |it| parents.get(*it)).take(parents.len() + 1).last();
-        Ok(later.iter().filter(|(_, cell)| original(cell) == original(&self.cell)).max().cloned())
+    /// The repositories of all cells in the same target, including this one.
+    pub async fn all_in_target(&self) -> Result<Vec<Repository>, BackupError> {
+        Ok(self.target.cells().await?.iter().map(|cell| self.target.of(cell)).collect())
     }
 
     /// Lists the backups.

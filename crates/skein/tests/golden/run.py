@@ -234,7 +234,7 @@ def check(archive):
         server.command("table", "restore", "dropped")
         assert server.ok("GET", "/dropped/a") == 1
         verify_trigger(server)
-    skein("restore", "backup", "restored", "--key-file", "backup.key")
+    skein("restore", "backup", "restored", "--key-file", "backup.key", "--ignore-clock")
     with Server("restored", token=expected["root"]) as server:
         verify(server, expected, CURRENT)
         server.command("app", "resume", "shop")

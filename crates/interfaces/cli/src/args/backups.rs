@@ -174,6 +174,9 @@ pub struct RestoreArgs {
     /// Exclude these parts of the cell from the restore
     #[arg(long, value_name = "PART,...", value_delimiter = ',', conflicts_with_all = ["table", "name", "replace"])]
     pub without: Vec<CellPart>,
+    /// Restore even if the target has backups from the future; fencing tokens may then decrease
+    #[arg(long, conflicts_with_all = ["table", "name", "replace"])]
+    pub ignore_clock: bool,
     /// Take the IDs of the new cell and of its first host from this new ticket
     #[arg(long, value_name = "FILE", conflicts_with_all = ["table", "name", "replace"])]
     pub join: Option<PathBuf>,

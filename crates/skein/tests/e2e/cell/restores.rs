@@ -220,7 +220,7 @@ fn the_error_for_a_wrong_target_names_the_way_out() {
 
 #[test]
 fn a_second_restore_never_starts_before_the_backups_of_the_first() {
-    let Some(clock) = Clock::new("+1d") else { return };
+    let Some(clock) = Clock::new("+9") else { return };
     let ground = Ground::new();
     let [target, first, second, third] = ["backups", "first", "second", "third"].map(|it| path(&ground, it));
     let start_ahead =
@@ -228,23 +228,23 @@ fn a_second_restore_never_starts_before_the_backups_of_the_first() {
     let put = |peer: &Peer| written(&peer.put("/table/0x2?key=k", "1"));
     back_up(&solo(&path(&ground, "original"), &[]), &[&target]);
     let original = std::fs::read_dir(&target).unwrap().next().unwrap().unwrap().file_name();
-    let restore =
-        |code, dir| ends(code, &["restore", &target, dir, "--from-cell", original.to_str().unwrap()]);
+    let command = ["restore", &target, "--from-cell", original.to_str().unwrap()];
+    let restore = |code, rest: &[&str]| ends(code, &[&command, rest].concat());
+    restore(0, &[&first]);
 
-    back_up(&start_ahead(&path(&ground, "unrelated")), &[&target]);
-    restore(0, &first);
-
-    clock.set("+9");
     let ahead = start_ahead(&first);
     let seen = put(&ahead);
     back_up(&ahead, &[&target]);
     drop(ahead);
-    restore(0, &second);
+    restore(0, &[&second]);
     assert!(seen < put(&solo(&second, &[])));
 
     clock.set("+1h");
     let ahead = start_ahead(&first);
     put(&ahead);
     back_up(&ahead, &[&target]);
-    assert!(restore(3, &third).contains("Correct the clock"));
+    assert!(restore(3, &[&third]).contains("correct the clock"));
+    assert!(!Path::new(&third).exists());
+    restore(0, &[&third, "--ignore-clock"]);
+    assert!(put(&solo(&third, &[])) < seen + 1_800_000_000);
 }

@@ -135,7 +135,7 @@ fn read_run(
             Some(Err(damage)) => damage.to_string(),
             None => "the end of the file".to_owned(),
         };
-        // If the entry was removed or rewritten during the read, its segment may have been recycled.
+        // If the entry was removed or rewritten during the read, its segment may have been reused.
         let slot = group.lock().slot(wanted.index).filter(|slot| slot.op == wanted.op).cloned();
         let Some(slot) = slot else { return Ok(false) };
         if let Some(newer) = slot.segment.filter(|it| segment.generation < it.generation) {

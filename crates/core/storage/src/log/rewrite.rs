@@ -33,8 +33,8 @@ impl Log {
     /// Copies a batch of the oldest live entries to the end of the log, if they pin segments that
     /// are mostly unused. Blocks while it reads them. The contents of the groups do not change.
     ///
-    /// Returns whether there was a batch. If so, `done` is called when it is durable, and the caller
-    /// should then try again.
+    /// Returns whether there was a batch. If so, `done` is called when it is durable, and the
+    /// caller should then try again.
     ///
     /// # Errors
     ///

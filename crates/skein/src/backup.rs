@@ -84,7 +84,8 @@ pub fn cannot(what: &str) -> impl Fn(BackupError) -> CliError {
                     create TARGET`",
             ),
             BackupError::Damaged { .. } => trouble(Exit::Damaged).next(
-                "`skein backup verify TARGET --read` lists the points in time that can still be restored",
+                "`skein backup verify TARGET --read` lists the points in time that can still be restored;\n\
+                 pass one of them to `skein restore --at`",
             ),
             BackupError::Target { .. } => trouble(Exit::Failed)
                 .next("check the target's free space and permissions, and for s3:// the AWS_* variables"),
@@ -366,9 +367,11 @@ async fn verify(args: &RepositoryArgs, read: bool, restore: bool, json: bool) ->
         advice.push(format!(
             "the next backup must be a full backup; to create it now: skein backup create {target} --full"
         ));
+        advice.push("if the cell is lost, pass a restorable timestamp to `skein restore --at`".into());
     }
     if !faults.is_empty() {
-        advice.push(format!("to delete the damaged backups: skein backup prune {target} --damaged"));
+        let when = if verified.is_newest_sound { "" } else { " after the next full backup" };
+        advice.push(format!("to delete the damaged backups{when}: skein backup prune {target} --damaged"));
     }
     let mut text = [&faults[..], &advice, &[checked, moments]].concat().join("\n");
     let mut report = json!({"backups": verified.backups, "faults": faults, "restorable": spans});

@@ -36,6 +36,8 @@ const TRIES: u32 = 20;
 const CHUNK_BYTES: usize = 256 << 10;
 /// How far a backup may be ahead of this machine's clock, in microseconds.
 const CLOCK_OFFSET_MAX_MICROS: u64 = 10_000_000;
+/// 1 January 2026, UTC. An earlier clock is wrong, and cannot be converted to an etcd revision.
+const CLOCK_MIN: TxClock = TxClock(1_767_225_600_000_000);
 
 /// Runs `skein restore`.
 pub fn run(args: &RestoreArgs) -> Result<Exit, CliError> {
@@ -130,28 +132,34 @@ async fn snapshot(repository: &RepositoryArgs, at: Option<TxClock>) -> Result<Sn
 /// Any of these cells may result from an earlier restore, so the new cell must start later.
 /// However, either clock may be the wrong one, and a future timestamp would expire rows early.
 async fn check_clock(repository: &Repository) -> Result<TxClock, CliError> {
-    let mut newest = TxClock::ZERO;
+    let mut newest = (TxClock::ZERO, String::new());
     for other in repository.all_in_target().await.map_err(cannot("restore"))? {
-        let cell = other.cell();
+        let cell = other.cell().to_owned();
         match other.timeline().await {
-            Ok(timeline) => newest = timeline.all().last().map_or(newest, |id| newest.max(id.until)),
+            Ok(timeline) => {
+                newest = newest.max((timeline.all().last().map_or(TxClock::ZERO, |id| id.until), cell))
+            }
             // The credentials may cover only one cell.
             Err(error) => {
                 output::err(format_args!("warning: cannot compare the clock with cell {cell}: {error}"))
             }
         }
-        let now = TxClock(UNIX_EPOCH.elapsed().unwrap_or_default().as_micros() as u64);
-        if now.0 + CLOCK_OFFSET_MAX_MICROS < newest.0 {
-            let (newest, now) = (moment(newest), moment(now));
-            return Err(CliError::new(Exit::Config, "cannot restore")
-                .because(format!("cell {cell} has a backup from {newest}, but this machine's time is {now}"))
-                .next(
-                    "correct the clock. If it is correct, use `skein restore --ignore-clock`; timestamps \
-                     and etcd revisions may then be lower than those that clients have seen",
-                ));
-        }
     }
-    Ok(newest)
+    let (newest, cell) = newest;
+    let now = TxClock(UNIX_EPOCH.elapsed().unwrap_or_default().as_micros() as u64);
+    let problem = if now < CLOCK_MIN {
+        "this release is newer".to_owned()
+    } else if now.0 + CLOCK_OFFSET_MAX_MICROS < newest.0 {
+        format!("cell {cell} has a backup from {}", moment(newest))
+    } else {
+        return Ok(newest);
+    };
+    Err(CliError::new(Exit::Config, "cannot restore")
+        .because(format!("this machine's time is {}, but {problem}", moment(now)))
+        .next(
+            "correct the clock. If it is correct, use `skein restore --ignore-clock`; timestamps and etcd \
+             revisions may then be lower than those that clients have seen, or remain in the future",
+        ))
 }
 
 /// The options for restoring a whole cell. The default is its latest recovery point, unmodified.
@@ -177,12 +185,20 @@ fn into_directory(repository: &RepositoryArgs, choices: Choices<'_>, dir: &Path)
         apps.map_err(|error| trouble("cannot restore", error, "use the release that wrote the backup"))?;
     let apps: Vec<String> = apps.into_iter().flat_map(|it| it.apps.into_keys()).collect();
     let has_users = settings.users.is_some() && !choices.without.contains(&CellPart::Users);
-    let users = if has_users { "the users and tokens from the newest backup" } else { "no users" };
-    if has_users && snapshot.has_unreadable_successors {
-        output::err(
-            "warning: this release cannot read the backups taken after the upgrade. Tokens and permissions \
-             that were revoked since then will be valid again; check them with `skein user list`",
-        );
+    let users = match snapshot.settings_outdated_since {
+        _ if !has_users => "no users".to_owned(),
+        None => "the users and tokens from the newest backup".to_owned(),
+        Some(saved) => format!("the users and tokens as of {}", moment(saved)),
+    };
+    // If the first user was created later, the restored cell accepts every request.
+    if let Some(saved) = snapshot.settings_outdated_since
+        && !choices.without.contains(&CellPart::Users)
+    {
+        output::err(format_args!(
+            "warning: the backups after {} are damaged or need a later release. Changes to users since \
+             then are undone, so revoked tokens will be valid again; check `skein user list`",
+            moment(saved)
+        ));
     }
     let (identity, rows) = fill(runtime, &snapshot, choices, dir)?;
     let (cell, host) = (identity.cell.to_string(), identity.host.to_string());

@@ -34,8 +34,8 @@ pub struct Snapshot {
     /// The users and schedule from the newest readable backup, so that restoring an earlier state
     /// does not reinstate revoked tokens.
     pub settings: Settings,
-    /// Whether the newest backups need a later release, so that `settings` may be out of date.
-    pub has_unreadable_successors: bool,
+    /// The timestamp of `settings`, if the later backups are damaged or need another release.
+    pub settings_outdated_since: Option<TxClock>,
 }
 
 impl Repository {
@@ -54,21 +54,25 @@ impl Repository {
             }
         })?;
         let chain = self.sound_chain(&timeline, covering).await?;
-        let (readable, unreadable) = self.readable(&timeline).await?;
-        let has_unreadable_successors = unreadable.is_some();
-        let settings = self.newest_settings(&readable, &chain[0]).await?;
-        Ok(Snapshot { repository: self.clone(), chain, at, newest, settings, has_unreadable_successors })
+        let (readable, _) = self.readable(&timeline).await?;
+        let (saved, settings) = self.newest_settings(&readable, &chain[0]).await?;
+        let settings_outdated_since = (saved < newest).then_some(saved);
+        Ok(Snapshot { repository: self.clone(), chain, at, newest, settings, settings_outdated_since })
     }
 
-    /// The settings from the newest readable backup at or after `from`.
-    async fn newest_settings(&self, timeline: &Timeline, from: &Manifest) -> Result<Settings, BackupError> {
+    /// The timestamp and settings of the newest readable backup at or after `from`.
+    async fn newest_settings(
+        &self,
+        timeline: &Timeline,
+        from: &Manifest,
+    ) -> Result<(TxClock, Settings), BackupError> {
         for id in timeline.all().iter().rev().take_while(|id| from.id.until < id.until) {
             match self.manifest(*id).await {
                 Err(BackupError::Damaged { .. }) => {}
-                read => return Ok(read?.cut.settings),
+                read => return Ok((id.until, read?.cut.settings)),
             }
         }
-        Ok(from.cut.settings.clone())
+        Ok((from.id.until, from.cut.settings.clone()))
     }
 }
 

@@ -152,7 +152,7 @@ impl Target {
                 break;
             }
             let restored = match self.of(&cell).manifest(newest).await {
-                Err(BackupError::OtherRelease(_)) => None,
+                Err(BackupError::OtherRelease(_) | BackupError::Damaged { .. }) => None,
                 manifest => manifest?.cut.restored,
             };
             if let Some((from, at)) = restored {
@@ -168,11 +168,15 @@ impl Target {
                 Err(BackupError::NoBackups(format!("{} has no backups", self.address)))
             }
             [] => Err(BackupError::NoBackups(format!("{} has no backups of cell {wanted}", self.address))),
-            several => Err(BackupError::Config(format!(
-                "{} has backups of several cells; choose one with --from-cell: {}",
-                self.address,
-                several.join(", ")
-            ))),
+            _ => {
+                let mut text =
+                    format!("{} has backups of several cells; choose one with --from-cell:", self.address);
+                for (cell, newest) in all {
+                    text +=
+                        &format!("\n{cell}, last backed up at {}", skein_api::format::moment(newest.until));
+                }
+                Err(BackupError::Config(text))
+            }
         }
     }
 

@@ -183,7 +183,7 @@ impl Repository {
             at: id.until,
             newest: id.until,
             settings: full.cut.settings.clone(),
-            has_unreadable_successors: false,
+            settings_outdated_since: None,
         };
         let tables: BTreeSet<_> = snapshot.tables().into_iter().collect();
         for saved in full.tables.iter().filter(|saved| tables.contains(&saved.id)) {

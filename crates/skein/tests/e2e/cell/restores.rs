@@ -244,7 +244,32 @@ fn a_second_restore_never_starts_before_the_backups_of_the_first() {
     put(&ahead);
     back_up(&ahead, &[&target]);
     assert!(restore(3, &[&third]).contains("correct the clock"));
+    clock.set("@2020-01-01 00:00:00");
+    assert!(said(&clock.skein().args(command).arg(&third).output().unwrap()).contains("release is newer"));
     assert!(!Path::new(&third).exists());
     restore(0, &[&third, "--ignore-clock"]);
     assert!(put(&solo(&third, &[])) < seen + 1_800_000_000);
+}
+
+#[test]
+fn a_restore_reports_what_a_damaged_newest_manifest_hides() {
+    let ground = Ground::new();
+    let target = path(&ground, "backups");
+    back_up(&solo(&path(&ground, "old"), &[]), &[&target]);
+    let peer = solo(&path(&ground, "new"), &["--restore-from", &target]);
+    let at = back_up(&peer, &[&target]).1.to_string();
+    peer.put("/table/0x2?key=k", "1");
+    back_up(&peer, &[&target]);
+    let restore = |code, dir, flags: &[&str]| {
+        ends(code, &[&["restore", &target, &path(&ground, dir), "--at", &at], flags].concat())
+    };
+    assert!(!restore(0, "intact", &[]).contains("warning"));
+
+    let newest =
+        files(Path::new(&target)).into_iter().find(|it| it.to_str().unwrap().contains("increment")).unwrap();
+    std::fs::write(&newest, "").unwrap();
+    let cell = newest.iter().nth_back(2).unwrap().to_str().unwrap();
+    assert!(restore(3, "damaged", &[]).contains(&format!("{cell}, last backed up at")));
+    assert!(ends(5, &["backup", "verify", &target, "--from-cell", cell]).contains("restore --at"));
+    assert!(restore(0, "damaged", &["--from-cell", cell]).contains("revoked tokens will be valid again"));
 }

@@ -4,6 +4,7 @@ use super::start::{Refused, Starting};
 use super::{Server, skein};
 use skein_testkit::skip;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
 /// Locates libfaketime. Prints a notice and returns `None` if it is missing.
 fn faketime() -> Option<PathBuf> {
@@ -37,15 +38,20 @@ impl Clock {
         std::fs::rename(new, self.file.path()).unwrap();
     }
 
+    /// The binary, running with this clock.
+    pub fn skein(&self) -> Command {
+        let mut binary = skein();
+        binary
+            .env("LD_PRELOAD", &self.library)
+            .env("FAKETIME_TIMESTAMP_FILE", self.file.path())
+            .env("FAKETIME_NO_CACHE", "1")
+            .env("FAKETIME_DONT_FAKE_MONOTONIC", "1");
+        binary
+    }
+
     pub fn start(&self, flags: &[&str], dir: &Path) -> Server {
         for _ in 0..5 {
-            let mut binary = skein();
-            binary
-                .env("LD_PRELOAD", &self.library)
-                .env("FAKETIME_TIMESTAMP_FILE", self.file.path())
-                .env("FAKETIME_NO_CACHE", "1")
-                .env("FAKETIME_DONT_FAKE_MONOTONIC", "1");
-            match Starting::spawn_as(binary, flags, dir).ready() {
+            match Starting::spawn_as(self.skein(), flags, dir).ready() {
                 Ok(server) => return server,
                 Err(Refused { said, .. }) if said.contains("Address already in use") => {}
                 Err(refused) => panic!("the server did not become ready: {refused:?}"),

@@ -1,7 +1,7 @@
 //! Simulates a power failure at every log sync.
 
 use crate::faults::journal::Journal;
-use crate::faults::machine::{HOUR, Machine, on_runtime, seeds};
+use crate::faults::machine::{HOUR, Machine, concurrently, on_runtime, seeds};
 use crate::faults::survive::assert_survived;
 use crate::faults::workload::{Plan, run};
 
@@ -19,7 +19,7 @@ pub fn survive_every_crash(seed: u64, plan: Plan, tune: impl Fn(&mut Machine)) -
     let events = journal.events();
     let images = crashes.take();
     let count = images.len();
-    for (number, (image, seen)) in images.into_iter().enumerate() {
+    concurrently(images.into_iter().enumerate(), |(number, (image, seen))| {
         let what = format!("seed {seed}, sync {number}, {seen} events seen");
         // The clock may be wrong either before or after the crash.
         match number % 3 {
@@ -28,7 +28,7 @@ pub fn survive_every_crash(seed: u64, plan: Plan, tune: impl Fn(&mut Machine)) -
             _ => {}
         }
         assert_survived(&image, &events[..seen], &events, &what);
-    }
+    });
     assert_survived(&machine.crashed(seed), &events, &events, &format!("seed {seed}, at the end"));
     count
 }
@@ -54,7 +54,7 @@ fn crashing_again_right_after_a_crash_changes_nothing() {
             run(&machine, &cohort, &journal, seed, plan, |error| panic!("seed {seed}: {error}")).await;
         });
         let events = journal.events();
-        for (number, (image, seen)) in crashes.take().into_iter().enumerate().step_by(6) {
+        concurrently(crashes.take().into_iter().enumerate().step_by(6), |(number, (image, seen))| {
             // Inject a second crash at each sync during recovery from the first.
             let again = image.keep_crashes(seed, &journal);
             on_runtime(async { drop(image.start().await) });
@@ -62,6 +62,6 @@ fn crashing_again_right_after_a_crash_changes_nothing() {
                 let what = format!("seed {seed}, sync {number}, then {round}");
                 assert_survived(&image, &events[..seen], &events, &what);
             }
-        }
+        });
     }
 }

@@ -1,6 +1,8 @@
 //! Tests row migration between cohorts under concurrent writes and power failures.
 
-use crate::faults::machine::{EPOCH, Machine, Random, TABLE, json, on_runtime, op, seeds, soon};
+use crate::faults::machine::{
+    EPOCH, Machine, Random, TABLE, concurrently, json, on_runtime, op, seeds, soon,
+};
 use bytes::Bytes;
 use skein_cohort::change_log::ChangeLogScope;
 use skein_cohort::ownership::ExportState;
@@ -251,7 +253,7 @@ fn owner<'a>(cohorts: &[&'a Cohort], hash: u32) -> &'a Cohort {
 
 #[test]
 fn rows_that_are_written_while_they_go_over_lose_nothing_though_machines_lose_power() {
-    for seed in seeds(6) {
+    concurrently(seeds(6), |seed| {
         on_runtime(async {
             let mut random = Random(seed);
             let (mut here, mut there) = (Machine::new(), Machine::new());
@@ -299,7 +301,7 @@ fn rows_that_are_written_while_they_go_over_lose_nothing_though_machines_lose_po
             (here, there) = (here.crashed(random.next()), there.crashed(random.next()));
             writes.check(&[&here.start().await, &there.start().await]).await;
         });
-    }
+    });
 }
 
 #[test]

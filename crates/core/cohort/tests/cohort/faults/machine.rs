@@ -62,6 +62,17 @@ pub fn on_runtime<T>(story: impl Future<Output = T>) -> T {
     runtime.block_on(story)
 }
 
+/// Runs independent checks on several threads, because each restart mostly waits for the clock.
+pub fn concurrently<T: Send>(cases: impl Iterator<Item = T> + Send, check: impl Fn(T) + Sync) {
+    let cases = Mutex::new(cases);
+    let next = || cases.lock().unwrap().next();
+    std::thread::scope(|scope| {
+        for _ in 0..12 {
+            scope.spawn(|| std::iter::from_fn(next).for_each(&check));
+        }
+    });
+}
+
 /// A deadline that is never reached.
 pub fn soon() -> Instant {
     Instant::now() + Duration::from_secs(60)

@@ -40,6 +40,7 @@ proptest! {
     #![proptest_config(few_cases(8))]
 
     #[test]
+    #[ignore = "takes ten seconds or more; .ci/run includes it"]
     fn history_survives_overwrites_ttl_extensions_replays_and_reclaims(seeds in any::<[u64; 12]>()) {
         let dir = tempfile::tempdir().unwrap();
         let (mut disk, memory, mut position) = (on_disk(dir.path()), in_memory(), 0);

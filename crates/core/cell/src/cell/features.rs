@@ -50,8 +50,9 @@ impl Cell {
         Placement::LeaderOf(hash).includes(&self.peer)
     }
 
-    /// Subscribes to new events written to a slice. Returns `None` if the replica no longer exists.
-    pub fn event_arrivals(&self, led: LedSlice) -> Option<EventArrivals> {
+    /// Subscribes to new events written to a slice, and returns a timestamp that covers all earlier
+    /// ones. Returns `None` if the replica no longer exists.
+    pub fn event_arrivals(&self, led: LedSlice) -> Option<(EventArrivals, TxClock)> {
         Some(self.peer.router.replica(led.group)?.event_arrivals(led.slice))
     }
 

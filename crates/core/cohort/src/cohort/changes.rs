@@ -14,9 +14,14 @@ use tokio::time::Instant;
 const CLOSE_EVERY: Duration = Duration::from_millis(100);
 
 impl Cohort {
-    /// Subscribes to a slice's events as this replica applies them, starting now.
-    pub fn event_arrivals(&self, slice: Slice) -> EventArrivals {
-        self.inner.shared.arrivals.listen(slice)
+    /// Subscribes to a slice's events as this replica applies them, starting now. Also returns a
+    /// timestamp that covers all earlier events.
+    ///
+    /// An event is announced just before it becomes visible to current reads, so a subscriber must
+    /// not rely on a read with an earlier timestamp.
+    pub fn event_arrivals(&self, slice: Slice) -> (EventArrivals, TxClock) {
+        let arrivals = self.inner.shared.arrivals.listen(slice);
+        (arrivals, self.inner.shared.max_applied_time())
     }
 
     /// Returns the writes to the watched rows after `at`, up to the latest closed timestamp. If

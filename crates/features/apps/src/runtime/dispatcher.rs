@@ -9,9 +9,7 @@ use crate::rules::queue::{Handled, Queue};
 use crate::rules::rows::{between, later};
 use crate::rules::stranded::{Step, Stranded, TOLERANCE};
 use futures_util::future::BoxFuture;
-use skein_cell::{
-    Cell, EventArrivals, Job, JobReport, JobResult, LedSlice, Next, RequestError, ScanRequest, ScanRow,
-};
+use skein_cell::{Cell, EventArrivals, Job, JobReport, JobResult, LedSlice, Next, RequestError, ScanRequest};
 use skein_model::apps::{EventKey, QueueId};
 use skein_model::system_tables::APP_EVENTS;
 use skein_model::{Slice, TxClock};
@@ -92,14 +90,14 @@ impl Job for DispatchEvents {
         self.running.retain(|(_, task)| !task.is_finished());
         for led in led {
             if self.running.iter().all(|(slice, _)| slice.slice != led.slice)
-                && let Some(arrivals) = cell.event_arrivals(led)
+                && let Some((arrivals, written)) = cell.event_arrivals(led)
             {
                 let dispatcher = Dispatcher {
                     apps: apps.clone(),
                     slice: led.slice,
                     queues: BTreeMap::new(),
                     tasks: JoinSet::new(),
-                    written: TxClock::ZERO,
+                    written,
                     surveyed: None,
                     stranded: Stranded::default(),
                     is_in_step: false,
@@ -121,8 +119,30 @@ impl Job for DispatchEvents {
     }
 }
 
-fn event_keys(rows: &[ScanRow]) -> Vec<EventKey> {
-    rows.iter().filter_map(|row| EventKey::of_row(APP_EVENTS, &row.key)).collect()
+impl Apps {
+    /// Reads up to `most` event keys at or after `written`, and returns the read timestamp.
+    ///
+    /// Events are announced just before they become visible. After an earlier scan, a queue would
+    /// forget the announced events that it has left in the table.
+    pub(super) async fn event_keys(
+        &self,
+        request: ScanRequest,
+        most: usize,
+        written: TxClock,
+    ) -> Result<(Vec<EventKey>, TxClock), RequestError> {
+        let (began, deadline) = (Instant::now(), step_deadline());
+        while Instant::now() < deadline {
+            let (rows, time) = self.scan(request.clone(), (most, 0), deadline).await?;
+            if written <= time {
+                return Ok((
+                    rows.iter().filter_map(|row| EventKey::of_row(APP_EVENTS, &row.key)).collect(),
+                    time,
+                ));
+            }
+            sleep(Duration::from_millis(1)).await;
+        }
+        Err(RequestError::TimedOut { waited: began.elapsed() })
+    }
 }
 
 impl Dispatcher {
@@ -202,9 +222,9 @@ impl Dispatcher {
         queue: Option<QueueId>,
         most: usize,
     ) -> Result<Vec<EventKey>, RequestError> {
-        let (rows, time) = self.apps.scan(self.request(from, queue), (most, 0), step_deadline()).await?;
-        self.written = self.written.max(time);
-        Ok(event_keys(&rows))
+        let (keys, time) = self.apps.event_keys(self.request(from, queue), most, self.written).await?;
+        self.written = time;
+        Ok(keys)
     }
 
     /// Reads more events for the queues that need them.
@@ -260,8 +280,8 @@ impl Dispatcher {
         self.spawn(Box::pin(async move {
             let done = match step {
                 Step::Search(_) => {
-                    let page = apps.scan(request, (KEYS_AT_ONCE, 0), step_deadline()).await;
-                    page.map(|(rows, _)| Some(Done::Searched(event_keys(&rows)))).map_err(Into::into)
+                    let page = apps.event_keys(request, KEYS_AT_ONCE, written).await;
+                    page.map(|(keys, _)| Some(Done::Searched(keys))).map_err(Into::into)
                 }
                 Step::Release(key) => {
                     apps.release(key, written).await.map(|is_done| is_done.then_some(Done::Released(key)))

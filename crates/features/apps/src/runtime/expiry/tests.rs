@@ -5,7 +5,8 @@ use crate::workers::{Platform, Worker};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use skein_cell::CellOptions;
-use skein_model::apps::AppLimits;
+use skein_model::apps::{AppLimits, EventKey};
+use skein_model::system_tables::APP_EVENTS;
 use skein_model::{CellId, HostId};
 use std::path::Path;
 use std::sync::Arc;
@@ -130,4 +131,20 @@ async fn old_code_is_deleted_in_the_second_pass_unless_a_workflow_uses_it() {
         assert_eq!(stored, expected.iter().map(code_key).collect());
     }
     apps.stop();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_scan_of_events_waits_until_announced_writes_are_visible() {
+    let dir = tempfile::tempdir().unwrap();
+    let apps = open(dir.path(), &Arc::new(AtomicU64::new(20_000))).await;
+    let key = EventKey { due: later(apps.now(), PERIOD), ..EventKey::default() };
+    let op = RowOp::new(APP_EVENTS, key.in_table(APP_EVENTS), WriteOp::Update(json("1".into())));
+    let committed = apps.commit(vec![op], None, step_deadline()).await.unwrap().unwrap();
+    let (_, covered) = apps.0.cell.event_arrivals(apps.0.cell.led_slices()[0]).unwrap();
+    assert!(committed <= covered);
+
+    let announced = later(apps.now(), Duration::from_millis(300));
+    let all = ScanRequest::keys(APP_EVENTS, Bytes::new(), None);
+    let (keys, time) = apps.event_keys(all, 10, announced).await.unwrap();
+    assert!(announced <= time && keys.len() == 1);
 }

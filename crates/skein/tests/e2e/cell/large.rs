@@ -185,6 +185,8 @@ fn random_uploads_appends_overwrites_and_restarts_leave_whole_values_and_no_wast
         let bytes = table["diskBytes"].as_u64().unwrap() as usize;
         (film.len() / 2..film.len() * 3 / 2).contains(&bytes)
     };
+    // After the restart, the leader keeps all history for scans that may still resume.
+    std::thread::sleep(skein_cohort::KEPT_FOR);
     within(|| is_tidy().then_some(()));
     has(&peer, ROW, &[], &film);
 }

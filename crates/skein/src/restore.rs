@@ -24,10 +24,11 @@ use skein_cli::progress;
 use skein_cli::table::{Wish, about, with_wish};
 use skein_model::large::{LargeManifest, SavedChunk};
 use skein_model::{CellId, HostId, KeyRange, TableId, TxClock};
+use skein_server::monitor::wall_micros;
 use std::collections::BTreeSet;
 use std::io::IsTerminal as _;
 use std::path::Path;
-use std::time::{Duration, Instant, UNIX_EPOCH};
+use std::time::{Duration, Instant};
 use tokio::runtime::{Builder, Runtime};
 
 /// The maximum number of attempts to send a batch of rows while the cell is unavailable.
@@ -36,8 +37,6 @@ const TRIES: u32 = 20;
 const CHUNK_BYTES: usize = 256 << 10;
 /// How far a backup may be ahead of this machine's clock, in microseconds.
 const CLOCK_OFFSET_MAX_MICROS: u64 = 10_000_000;
-/// 1 January 2026, UTC. An earlier clock is wrong, and cannot be converted to an etcd revision.
-const CLOCK_MIN: TxClock = TxClock(1_767_225_600_000_000);
 
 /// Runs `skein restore`.
 pub fn run(args: &RestoreArgs) -> Result<Exit, CliError> {
@@ -146,8 +145,8 @@ async fn check_clock(repository: &Repository) -> Result<TxClock, CliError> {
         }
     }
     let (newest, cell) = newest;
-    let now = TxClock(UNIX_EPOCH.elapsed().unwrap_or_default().as_micros() as u64);
-    let problem = if now < CLOCK_MIN {
+    let now = TxClock(wall_micros());
+    let problem = if now < TxClock::CLOCK_MIN {
         "this release is newer".to_owned()
     } else if now.0 + CLOCK_OFFSET_MAX_MICROS < newest.0 {
         format!("cell {cell} has a backup from {}", moment(newest))

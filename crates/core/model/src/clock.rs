@@ -16,6 +16,9 @@ impl TxClock {
     pub const ZERO: TxClock = TxClock(0);
     /// Follows every version.
     pub const MAX: TxClock = TxClock(u64::MAX);
+    /// 1 January 2026, UTC. A clock that shows an earlier time is wrong. The value must not change,
+    /// because etcd revisions after a restore are counted from it.
+    pub const CLOCK_MIN: TxClock = TxClock(1_767_225_600_000_000);
 
     /// The next timestamp; saturates at [`TxClock::MAX`].
     pub fn next(self) -> TxClock {

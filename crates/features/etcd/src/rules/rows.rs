@@ -178,9 +178,6 @@ pub(crate) struct Head {
     has_jumped: bool,
 }
 
-/// The time from which the revision after a restore is counted: 1 January 2026, UTC.
-const JUMP_EPOCH: TxClock = TxClock(1_767_225_600_000_000);
-
 impl Head {
     pub(crate) fn new(timeline: (u64, u64)) -> Head {
         Head { revision: 1, compacted: -1, timeline, has_jumped: false }
@@ -193,7 +190,7 @@ impl Head {
     /// The result therefore depends only on the clock. It grows by 100,000 per second, which is
     /// faster than a writer assigns revisions, and has at most 14 digits until 2057.
     pub(crate) fn on_timeline(self, timeline: (u64, u64), now: TxClock) -> Head {
-        let by_clock = (now.0.saturating_sub(JUMP_EPOCH.0) / 10) as i64;
+        let by_clock = (now.0.saturating_sub(TxClock::CLOCK_MIN.0) / 10) as i64;
         let is_clock_plausible = self.revision < by_clock;
         let revision = if is_clock_plausible { by_clock } else { self.revision + 1_000_000_000 };
         Head { revision, compacted: revision, timeline, has_jumped: true }
@@ -278,7 +275,7 @@ mod tests {
     proptest! {
         #[test]
         fn every_restore_of_any_backup_raises_the_revision(restores: Vec<(prop::sample::Index, u16)>) {
-            let (mut backups, mut now) = (vec![Head::new((1, 0))], JUMP_EPOCH);
+            let (mut backups, mut now) = (vec![Head::new((1, 0))], TxClock::CLOCK_MIN);
             for (chosen, writes) in restores {
                 now.0 += 1_000_000;
                 let head = chosen.get(&backups).on_timeline((now.0, 0), now);
@@ -307,7 +304,7 @@ mod tests {
 
     #[test]
     fn with_a_wrong_clock_a_restore_still_cancels_the_watches_of_other_timelines() {
-        let (backup, now) = (Head { revision: 500, ..Head::new((1, 0)) }, JUMP_EPOCH.0 + (1 << 40));
+        let (backup, now) = (Head { revision: 500, ..Head::new((1, 0)) }, TxClock::CLOCK_MIN.0 + (1 << 40));
         assert!(!backup.cannot_watch_from(i64::MAX));
         let abandoned = backup.on_timeline((2, 0), TxClock(now));
         for clock in [0, now - 1_000_000, now + 1_000_000] {

@@ -56,7 +56,7 @@ pub use sync_times::DiskPace;
 
 use crate::disk::Disk;
 use group::Group;
-use record::{BLOB_BYTES_MAX, ENTRY_PREFIX, RECORD_HEADER, Summary, padded};
+use record::{BLOB_BYTES_MAX, ENTRY_PREFIX, RECORD_HEADER, Summary, entry_record_bytes};
 use segment::{SEGMENT_HEADER, SEGMENT_TRAILER};
 use shared::{Shared, Work};
 use writer::Writer;
@@ -348,7 +348,7 @@ impl GroupLog {
 
     fn check_entry(&self, payload: &[u8]) -> Result<(), LogError> {
         let max = self.handle.shared.options.record_bytes_max();
-        let bytes = padded((RECORD_HEADER + ENTRY_PREFIX + payload.len()) as u64);
+        let bytes = entry_record_bytes(payload);
         if max < bytes { Err(LogError::TooLarge { bytes, max }) } else { Ok(()) }
     }
 

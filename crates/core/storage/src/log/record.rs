@@ -36,6 +36,11 @@ pub(super) fn record_bytes(body: u64) -> u64 {
     padded(RECORD_HEADER as u64 + body)
 }
 
+/// The on-disk size of the record for an entry or its copy.
+pub(super) fn entry_record_bytes(payload: &[u8]) -> u64 {
+    record_bytes((ENTRY_PREFIX + payload.len()) as u64)
+}
+
 /// The size of the index that precedes an entry's payload, in bytes.
 pub(super) const ENTRY_PREFIX: usize = 8;
 

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use skein_model::probe::{self, Probe};
 
 use super::group::Group;
-use super::record::{ENTRY_PREFIX, record_bytes};
+use super::record::entry_record_bytes;
 use super::shared::Work;
 use super::{Done, GroupLog, Log, LogError, lock};
 
@@ -96,8 +96,7 @@ impl GroupLog {
         // An entry may have been written with a larger segment size.
         copies.iter().try_for_each(|copy| self.check_entry(&copy.payload))?;
         // Do not take space that was promised to appends.
-        let _reservation = self
-            .hold(copies.iter().map(|copy| record_bytes((ENTRY_PREFIX + copy.payload.len()) as u64)).sum())?;
+        let _reservation = self.hold(copies.iter().map(|copy| entry_record_bytes(&copy.payload)).sum())?;
         self.submit(Work::Rewrite(copies), done)
     }
 }

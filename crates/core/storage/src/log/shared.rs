@@ -13,7 +13,7 @@ use super::error::LogError;
 use super::group::{Group, GroupMemory};
 use super::manual_driver::ManuallyDriven;
 use super::placement::Placement;
-use super::record::{ENTRY_PREFIX, RECORD_HEADER, Summary, peek_sequence, record_bytes};
+use super::record::{ENTRY_PREFIX, RECORD_HEADER, Summary, entry_record_bytes, peek_sequence, record_bytes};
 use super::rewrite::EntryCopy;
 use super::segment::Segment;
 use super::segment_recycler;
@@ -196,7 +196,7 @@ impl Shared {
             let copies: &[EntryCopy] = if let Work::Rewrite(copies) = &work { copies } else { &[] };
             let payloads =
                 entries.iter().map(|(_, payload)| payload).chain(copies.iter().map(|it| &it.payload));
-            let entry_bytes = payloads.map(|payload| record_bytes((ENTRY_PREFIX + payload.len()) as u64));
+            let entry_bytes = payloads.map(|payload| entry_record_bytes(payload));
             let sizes = hint_bytes.into_iter().chain(work.single_record_bytes()).chain(entry_bytes);
             if let Err(short) = queue.room.place(sizes) {
                 // Release the group's lock before waiting, because the segment recycler also

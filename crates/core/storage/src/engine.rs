@@ -248,8 +248,8 @@ pub trait Engine: Send + Sync + 'static {
     /// Sets the rule that compactions use to drop entries. By default, no entries are dropped.
     fn set_drop_rule(&self, rule: DropRule);
 
-    /// Compacts a whole keyspace, so that the drop rule sees every flushed entry. Blocks, possibly
-    /// for a long time.
+    /// Compacts a whole keyspace, so that the drop rule sees every flushed entry. Calls the rule
+    /// on this thread. Blocks, possibly for a long time.
     fn compact(&self, keyspace: Keyspace) -> Result<(), EngineError>;
 
     /// Frees the space of large values that were overwritten or that match the drop rule, which

@@ -468,14 +468,19 @@ impl Rows {
         let facts = |id| TableFacts { id, horizon: self.horizon(id), disk_bytes: 0 };
         let mut tables: Vec<_> = self.table_ids()?.into_iter().map(facts).collect();
         for table in &mut tables {
-            let state = self.table_state(table.id).unwrap_or_default();
-            let hidden = state.config().indexes.iter().map(|index| index.rows).chain(table.id.chunks());
-            table.disk_bytes = hidden
-                .chain([table.id])
+            table.disk_bytes = self
+                .with_hidden_tables(table.id)
+                .into_iter()
                 .flat_map(|id| sizes.iter().filter_map(move |it| it.get(&id.0)))
                 .sum();
         }
         Ok(tables)
+    }
+
+    /// A table, and the hidden tables that store its indexes and large values.
+    fn with_hidden_tables(&self, table: TableId) -> Vec<TableId> {
+        let state = self.table_state(table).unwrap_or_default();
+        state.config().indexes.iter().map(|index| index.rows).chain(table.chunks()).chain([table]).collect()
     }
 
     /// The hidden tables that may contain large-value chunks.
@@ -496,10 +501,11 @@ impl Rows {
         lock(&self.inner.garbage).reclaimable(keyspace, &meta.horizons)
     }
 
-    /// The space used by a table's history.
+    /// The space used by a table's history, including that of its indexes and large values.
     pub fn history(&self, table: TableId) -> TableHistory {
+        let tables = self.with_hidden_tables(table);
         let meta = self.meta_read();
-        lock(&self.inner.garbage).of_table(table, &meta.horizons)
+        lock(&self.inner.garbage).of_tables(&tables, &meta.horizons)
     }
 
     /// Whether advancing the table's horizon to `horizon` would make more space reclaimable.

@@ -219,9 +219,9 @@ impl Garbage {
         sum
     }
 
-    pub(super) fn of_table(&self, table: TableId, horizons: &Horizons) -> TableHistory {
+    pub(super) fn of_tables(&self, tables: &[TableId], horizons: &Horizons) -> TableHistory {
         let mut sum = TableHistory { counted: true, ..TableHistory::default() };
-        for keyspace in [Keyspace::Past, Keyspace::Head] {
+        for (keyspace, table) in tables.iter().flat_map(|it| [(Keyspace::Past, *it), (Keyspace::Head, *it)]) {
             sum.counted &= self.counted[keyspace.slot()];
             let Some(ledger) = self.ledgers.get(&(keyspace, table)) else { continue };
             let freed = ledger.bytes(|at| horizons.frees(keyspace, table, at));
@@ -230,8 +230,8 @@ impl Garbage {
             // Count only `Past`, to avoid double counting: until the next reclaim, overwritten
             // `Head` entries hold copies of the same values.
             if keyspace == Keyspace::Past && kept != 0 {
-                sum.kept = kept;
-                sum.kept_until = ledger.0.last().map_or(TxClock::ZERO, |last| last.until);
+                sum.kept += kept;
+                sum.kept_until = sum.kept_until.max(ledger.0.last().map_or(TxClock::ZERO, |last| last.until));
             }
         }
         sum
@@ -281,16 +281,6 @@ pub(super) struct Recount {
 }
 
 impl Recount {
-    /// Call when a compaction of a keyspace begins. Returns whether this recount covers that
-    /// keyspace.
-    pub(super) fn restart(&mut self, keyspace: Keyspace) -> bool {
-        let counts = self.keyspace == Some(keyspace);
-        if counts {
-            self.kept.clear();
-        }
-        counts
-    }
-
     /// Counts an entry that the compaction keeps.
     pub(super) fn keep(&mut self, key: &[u8], value: ValuePrefix<'_>, horizons: &Horizons) {
         if let Some(mut kept) = self.keyspace.and_then(|keyspace| Superseded::of(keyspace, key, value)) {
@@ -314,6 +304,10 @@ impl Recount {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::engine::FilterUse;
+    use crate::rows::codec::{encode_version, past_key, past_prefix};
+    use crate::rows::retention::Retention;
+    use std::sync::Arc;
 
     const T: TableId = TableId(1);
 
@@ -331,6 +325,14 @@ mod tests {
         counts
     }
 
+    fn past_entry(superseded_at: u64) -> (Vec<u8>, Vec<u8>) {
+        let mut prefix = Vec::new();
+        past_prefix(T, b"key", &mut prefix);
+        let value =
+            encode_version(seconds(superseded_at), None, &Default::default(), &mut Default::default());
+        (past_key(&prefix, seconds(1)).to_vec(), value.to_vec())
+    }
+
     fn up_to(at: u64) -> Horizons {
         Horizons { tables: [(T, seconds(at))].into(), ..Horizons::default() }
     }
@@ -346,7 +348,7 @@ mod tests {
         assert_eq!(counts.reclaimable(Keyspace::Head, &up_to(200)).freed, 0);
         assert!(counts.frees_between(T, seconds(101), seconds(150)));
         assert!(!counts.frees_between(T, seconds(101), seconds(149)));
-        let history = counts.of_table(T, &up_to(150));
+        let history = counts.of_tables(&[T], &up_to(150));
         assert_eq!((history.freed, history.kept, history.kept_until), (18, 20, seconds(200)));
     }
 
@@ -363,6 +365,26 @@ mod tests {
     }
 
     #[test]
+    fn a_background_compaction_does_not_change_the_count_of_a_full_compaction() {
+        let mut counts = Garbage::new(false);
+        let (retention, recount) =
+            (Retention::new(up_to(0)), Arc::new(Mutex::new(counts.begin(Keyspace::Past))));
+        let (key, value) = past_entry(200);
+        let compact = |entries| {
+            let drops = retention.rule(Keyspace::Past, 0, FilterUse::Compaction);
+            assert!((0..entries).all(|_| !drops(&key, ValuePrefix::whole(&value))));
+        };
+        retention.count_with(Some(recount.clone()));
+        compact(5);
+        std::thread::scope(|scope| scope.spawn(|| compact(1)).join().unwrap());
+        counts.end(Keyspace::Past, std::mem::take(&mut *lock(&recount)), true);
+        assert_eq!(
+            counts.reclaimable(Keyspace::Past, &up_to(0)).kept as usize,
+            5 * (key.len() + value.len())
+        );
+    }
+
+    #[test]
     fn a_compaction_counts_anew_what_was_there_before_it_and_a_failed_one_changes_nothing() {
         for done in [true, false] {
             let mut counts = counted(&[(100, 7), (200, 20)]);
@@ -370,17 +392,7 @@ mod tests {
             let mut meanwhile = Additions::default();
             meanwhile.add(Superseded { keyspace: Keyspace::Past, table: T, at: seconds(300), bytes: 5 });
             counts.add(meanwhile);
-            assert!(!recount.restart(Keyspace::Head) && recount.restart(Keyspace::Past));
-            let mut prefix = Vec::new();
-            super::super::codec::past_prefix(T, b"key", &mut prefix);
-            for superseded_at in [200, 300] {
-                let key = super::super::codec::past_key(&prefix, seconds(1));
-                let value = super::super::codec::encode_version(
-                    seconds(superseded_at),
-                    None,
-                    &Default::default(),
-                    &mut bytes::BytesMut::new(),
-                );
+            for (key, value) in [200, 300].map(past_entry) {
                 recount.keep(&key, ValuePrefix::whole(&value), &Horizons::default());
             }
             counts.end(Keyspace::Past, recount, done);

@@ -10,6 +10,7 @@ use skein_model::system_tables::REPLICATED_TOMBSTONES;
 use skein_model::{TableId, TableState, TxClock};
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard};
+use std::thread::{self, ThreadId};
 
 /// The oldest readable timestamps. They only increase.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -135,8 +136,8 @@ struct State {
     pending: VecDeque<(u64, Raise)>,
     /// Like `pending`, but for table state updates.
     pending_states: VecDeque<(u64, TableId, Arc<TableState>)>,
-    /// Counts the entries retained by the next compaction of the keyspace being recounted.
-    recount: Option<Arc<Mutex<Recount>>>,
+    /// The thread that is running a full compaction, and the count of the entries that it retains.
+    recount: Option<(ThreadId, Arc<Mutex<Recount>>)>,
 }
 
 impl Retention {
@@ -164,10 +165,10 @@ impl Retention {
         pending.push_back((position, table, state));
     }
 
-    /// Makes compactions of one keyspace count the entries that they retain. Each compaction
-    /// restarts the count, so the last compaction determines the result.
+    /// Makes this thread's compaction count the entries that it retains. Background compactions do
+    /// not count, because they see only a part of the keyspace.
     pub(super) fn count_with(&self, recount: Option<Arc<Mutex<Recount>>>) {
-        self.lock().recount = recount;
+        self.lock().recount = recount.map(|recount| (thread::current().id(), recount));
     }
 
     /// The filter for one compaction, given the engine's durable position.
@@ -187,11 +188,11 @@ impl Retention {
             }
             (state.durable.clone(), state.recount.clone())
         };
-        let recount =
-            recount.filter(|recount| used_for == FilterUse::Compaction && lock(recount).restart(keyspace));
+        let recount = recount
+            .filter(|(owner, _)| used_for == FilterUse::Compaction && *owner == thread::current().id());
         Arc::new(move |key, value| {
             let drops = horizons.has_passed(keyspace, key, value.bytes);
-            if let (false, Some(recount)) = (drops, &recount) {
+            if let (false, Some((_, recount))) = (drops, &recount) {
                 match horizons.emptied(keyspace, key, value.bytes).filter(|_| keyspace == Keyspace::Head) {
                     Some((table, at)) => {
                         let bytes = (key.len() + value.len) as u64;

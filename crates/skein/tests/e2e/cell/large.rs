@@ -224,6 +224,8 @@ fn the_parts_of_expired_rows_and_of_abandoned_uploads_are_deleted() {
     let time = written(&send(&peer, "PUT", ROW, &[FILM, ("Expires-In", "1")], &film));
     within(|| (deleted_chunks(&peer.server) == 17).then_some(()));
     has(&peer, ROW, &[("Read-TxClock", &time.to_string())], &film);
+    let table = ask(&peer.server.admin, "GET", "/admin/tables/films", &[], b"").json();
+    assert_eq!(table["historyBytes"].as_u64().unwrap() as usize / MIB, 17, "{table}");
 
     let mut cut = Connection::open(&peer.server.http);
     cut.send(&[&head("PUT", ROW, &[FILM], &film)[..], &film[..2 * MIB + 1]].concat()).unwrap();

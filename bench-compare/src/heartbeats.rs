@@ -1,15 +1,17 @@
 //! The heartbeat load of a large Kubernetes cluster: every key gets a conditional update every ten
 //! seconds, under one watch with `prev_kv`. Latencies count from the scheduled time.
 //!
-//! Each round prints a line. An incomplete run reports its figures, and then fails.
+//! Each round prints a line. An overloaded server falls behind the schedule, and updates that have
+//! not been sent by the planned end are reported as unsent. The run fails if an update that was
+//! sent gets no response or no event.
 
 use etcd_client::{Client, Compare, CompareOp, KvClient, Txn, TxnOp, WatchOptions};
-use futures_util::future::{try_join, try_join_all};
+use futures_util::future::try_join_all;
 use std::cell::RefCell;
 use std::error::Error;
 use std::hash::{BuildHasher as _, RandomState};
 use std::time::Duration;
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until};
 
 const PERIOD: Duration = Duration::from_secs(10);
 const VALUE_BYTES: usize = 500;
@@ -38,7 +40,7 @@ pub async fn run(args: HeartbeatArgs) -> Result<(), Box<dyn Error>> {
     let (start, total) = (Instant::now() + Duration::from_secs(1), args.keys as usize * args.rounds as usize);
     let (responses, deliveries) = (Latencies::default(), Latencies::default());
     let watch = async {
-        while deliveries.borrow().len() < total {
+        loop {
             let response =
                 events.message().await?.filter(|it| !it.canceled()).ok_or("the watch has ended")?;
             for kv in response.events().iter().filter_map(|it| it.prev_kv().and(it.kv())) {
@@ -46,10 +48,16 @@ pub async fn run(args: HeartbeatArgs) -> Result<(), Box<dyn Error>> {
                 deliveries.borrow_mut().push((start + due).elapsed());
             }
         }
-        Ok(())
     };
     let clients = (0..CLIENTS)
         .map(|it| update(connections[it % CONNECTIONS].kv_client(), it as u32, &args, start, &responses));
+    let finish = async {
+        try_join_all(clients).await?;
+        while deliveries.borrow().len() != responses.borrow().len() {
+            sleep(Duration::from_millis(1)).await;
+        }
+        Ok(())
+    };
     let report = |since: (usize, usize), period: Duration| {
         let (responses, events) = (&mut *responses.borrow_mut(), &mut *deliveries.borrow_mut());
         let (first, second) =
@@ -67,12 +75,13 @@ pub async fn run(args: HeartbeatArgs) -> Result<(), Box<dyn Error>> {
         }
     };
     let outcome = tokio::select! {
-        done = try_join(try_join_all(clients), watch) => done.map(drop),
+        done = finish => done,
+        error = watch => error,
         () = progress => Err("responses or events are still missing at the deadline".into()),
     };
     print!("total: ");
     report((0, 0), (start + PERIOD).elapsed());
-    outcome
+    outcome.inspect(|()| println!("unsent: {} of {total} updates", total - responses.borrow().len()))
 }
 
 fn summary(latencies: &mut [Duration], period: Duration) -> String {
@@ -94,6 +103,9 @@ async fn update(
     for round in 0..=args.rounds {
         for (number, revision) in &mut keys {
             let due = PERIOD * round + PERIOD * *number / args.keys;
+            if PERIOD * (args.rounds + 1) < start.elapsed() {
+                return Ok(());
+            }
             sleep_until(start + due).await;
             // Successive updates are not adjacent in key order, and the values are incompressible.
             let key = format!("/heartbeats/node-{:08x}", number.wrapping_mul(0x9E37_79B1));

@@ -104,7 +104,7 @@ class Cell:
         try:
             return self.start()
         except BaseException:
-            self.__exit__()
+            self.__exit__(*sys.exc_info())
             raise
 
     def start(self):
@@ -137,11 +137,14 @@ class Cell:
                       and "moving" not in told and "settled" in told)
         return self
 
-    def __exit__(self, *_):
+    def __exit__(self, failure=None, *_):
         for server in self.servers:
             server.terminate()
         for server in self.servers:
             server.wait()
+        for node in range(len(self.servers) if failure else 0):
+            with open(f"{self.dir}/{node}.log") as log:
+                print(f"The end of server {node}'s log:\n", *log.readlines()[-50:], sep="", file=sys.stderr)
         shutil.rmtree(self.dir)
 
     def bench(self, workload, **options):

@@ -1,6 +1,7 @@
 //! Background jobs run by the thread pool: checkpoints (memtable flushes) and compactions.
 
 use super::pool::Core;
+use super::write_stall::SLOWDOWN_RUNS;
 use super::{LsmShared, checkpoint, lock};
 use crate::blocking::{Urgency, at_low_priority};
 use crate::disk::shown;
@@ -71,11 +72,14 @@ pub(super) fn compactions_of_history(core: &Core) {
     compact(core, |keyspace| keyspace == Keyspace::Past);
 }
 
+/// Runs one merge at a time for each tree in turn. Under write load, a large tree always has
+/// another merge due, and would otherwise starve the other trees until writes stall.
 fn compact(core: &Core, of_these: impl Fn(Keyspace) -> bool) {
     while let Some((shared, keyspace)) = core.next_compaction(&of_these) {
         let mut retry = None;
-        match compact_until_in_shape(&shared, keyspace) {
-            Ok(()) => {
+        match compact_once(&shared, keyspace) {
+            Ok(has_changed) => {
+                retry = has_changed.then_some(Duration::ZERO);
                 shared.failures[1 + keyspace.slot()].store(0, Ordering::Relaxed);
                 lock(&shared.unmerged)[keyspace.slot()] = None;
             }
@@ -110,10 +114,8 @@ impl Drop for Rewriting<'_> {
     }
 }
 
-fn compact_until_in_shape(shared: &LsmShared, keyspace: Keyspace) -> lsm_tree::Result<()> {
-    // A generous iteration limit, which stops a compaction strategy that never converges from
-    // occupying the thread forever.
-    const ROUNDS_MAX: usize = 1000;
+/// Runs the most urgent merge of a tree, if any. Returns whether the tree has changed.
+fn compact_once(shared: &LsmShared, keyspace: Keyspace) -> lsm_tree::Result<bool> {
     let table_bytes = table_bytes(shared.core.write_buffer_full());
     let (l0_runs, table_bytes) = match keyspace {
         // New history overlaps the whole key range of existing history, so each merge into the next
@@ -124,29 +126,27 @@ fn compact_until_in_shape(shared: &LsmShared, keyspace: Keyspace) -> lsm_tree::R
         Keyspace::Head | Keyspace::Tx | Keyspace::Meta => (L0_RUNS, table_bytes),
     };
     let tree = shared.tree(keyspace);
-    for _ in 0..ROUNDS_MAX {
-        // Do not wait for a full compaction, which reschedules this compaction when it finishes.
-        if shared.is_closing() || shared.rewritten[keyspace.slot()].load(Ordering::Acquire) != 0 {
-            return Ok(());
-        }
-        let strategy = Leveled::default().with_l0_threshold(l0_runs).with_table_target_size(table_bytes);
-        let before = tree.current_version().id();
-        let compact = || {
-            let _under_way = shared.begin_compaction();
-            tree.compact(Arc::new(strategy), shared.watermark())
-        };
-        let done = at_low_priority(Urgency::Whenever, compact)?;
-        shared.images[keyspace.slot()].follow(tree, &[]);
-        shared.see_tables(keyspace);
-        done?;
-        if tree.current_version().id() == before {
-            break;
-        }
-        shared.release_tables();
-        shared.note_runs();
-        shared.core.progress();
+
+    // Do not wait for a full compaction, which reschedules this compaction when it finishes.
+    if shared.is_closing() || shared.rewritten[keyspace.slot()].load(Ordering::Acquire) != 0 {
+        return Ok(false);
     }
-    Ok(())
+    let strategy = Leveled::default().with_l0_threshold(l0_runs).with_table_target_size(table_bytes);
+    let before = tree.current_version().id();
+    let compact = || {
+        let _under_way = shared.begin_compaction();
+        tree.compact(Arc::new(strategy), shared.watermark())
+    };
+    let done = at_low_priority(Urgency::Whenever, compact)?;
+    shared.images[keyspace.slot()].follow(tree, &[]);
+    shared.see_tables(keyspace);
+    done?;
+    if tree.current_version().id() == before {
+        return Ok(false);
+    }
+    shared.release_tables();
+    shared.note_runs();
+    Ok(true)
 }
 
 impl LsmShared {
@@ -154,7 +154,8 @@ impl LsmShared {
     /// History is allowed more runs, because writes do not read it.
     pub(super) fn note_runs(&self) {
         let runs = Keyspace::ALL.map(|keyspace| match (keyspace, self.tree(keyspace).l0_run_count()) {
-            (Keyspace::Past, runs) => runs / 6,
+            // Once writes slow down, few runs remain before flushes would fail.
+            (Keyspace::Past, runs) => runs / 6 + 2 * runs.saturating_sub(6 * SLOWDOWN_RUNS as usize),
             (Keyspace::Head | Keyspace::Tx | Keyspace::Meta, runs) => runs,
         });
         self.l0_runs.store(runs.into_iter().max().unwrap_or(0) as u64, Ordering::Relaxed);

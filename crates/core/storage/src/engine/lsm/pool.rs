@@ -88,7 +88,7 @@ struct Wanted {
     /// Engines whose checkpoint failed, and when to retry.
     failed: BTreeMap<u64, Instant>,
     compactions: VecDeque<Task>,
-    /// Compactions that failed, and when to retry.
+    /// Compactions that failed or have more to do, and when to queue them again.
     later: Vec<(Instant, Task)>,
     /// Increases with every flush and compaction.
     progress: u64,

@@ -1,3 +1,4 @@
+mod backlog;
 mod blobs;
 mod damage;
 mod model;

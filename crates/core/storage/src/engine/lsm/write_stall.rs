@@ -13,8 +13,12 @@ use std::time::Duration;
 const ROUNDS_MAX: u32 = 25;
 const ROUND: Duration = Duration::from_millis(200);
 
-/// The number of runs at which writes stall, as counted by [`LsmShared::note_runs`].
-const L0_RUNS_MAX: u64 = 24;
+/// The number of runs from which writes are delayed, as counted by [`LsmShared::note_runs`].
+pub(super) const SLOWDOWN_RUNS: u64 = 24;
+/// The delay of each write batch at [`SLOWDOWN_RUNS`].
+const DELAY_MIN: Duration = Duration::from_millis(4);
+/// The delay doubles with this number of additional runs.
+const DOUBLING_RUNS: u64 = 8;
 
 impl LsmShared {
     /// Whether flushes or compactions are so far behind that writes must wait.
@@ -22,7 +26,20 @@ impl LsmShared {
         // Compare against the full buffer size. Under memory pressure, the write buffer shrinks and
         // is flushed sooner, but the write stall threshold is unchanged.
         self.core.write_buffer_full() <= self.core.unflushed()
-            || L0_RUNS_MAX <= self.l0_runs.load(Ordering::Relaxed)
+            || SLOWDOWN_RUNS <= self.l0_runs.load(Ordering::Relaxed)
+    }
+
+    /// The next wait interval of a write that has no room, or `None` if it has waited long enough.
+    ///
+    /// A full buffer stops writes, because memory is limited and a flush is short. A compaction
+    /// backlog only slows them down, because a merge can take much longer than a request's timeout.
+    fn next_wait(&self, waited: Duration) -> Option<Duration> {
+        if self.core.write_buffer_full() <= self.core.unflushed() {
+            return Some(ROUND);
+        }
+        let excess = self.l0_runs.load(Ordering::Relaxed).saturating_sub(SLOWDOWN_RUNS);
+        let delay = DELAY_MIN * 2u32.saturating_pow((excess / DOUBLING_RUNS) as u32);
+        (waited < delay).then(|| (delay - waited).min(ROUND))
     }
 
     /// Whether a write may proceed. If not, flushes or compactions must catch up first.
@@ -66,9 +83,11 @@ impl LsmShared {
             return Ok(());
         }
         blocking_here(|| {
+            let started = std::time::Instant::now();
             for _ in 0..ROUNDS_MAX {
+                let Some(wait) = self.next_wait(started.elapsed()) else { break };
                 self.core.request_flush();
-                self.core.wait_for_progress(ROUND);
+                self.core.wait_for_progress(wait);
                 if self.has_room()? {
                     break;
                 }
@@ -80,15 +99,17 @@ impl LsmShared {
     /// Like [`LsmShared::wait_for_room`], but for async tasks. The next write does not stall again.
     /// Any error is returned by that write rather than by this method.
     pub(super) async fn room(self: Arc<Self>) {
+        let started = tokio::time::Instant::now();
         for _ in 0..ROUNDS_MAX {
             // Register for the notification before checking, to avoid a lost wakeup.
             let progress = self.core.progressed();
             if self.has_room().unwrap_or(true) {
                 return;
             }
+            let Some(wait) = self.next_wait(started.elapsed()) else { break };
             self.core.request_flush();
             // Ignore the result, because the loop rechecks after both progress and a timeout.
-            let _ = tokio::time::timeout(ROUND, progress).await;
+            let _ = tokio::time::timeout(wait, progress).await;
         }
         self.waited.store(true, Ordering::Relaxed);
     }

@@ -333,8 +333,8 @@ pub struct PeerReclaim {
     pub freed_bytes: u64,
     /// Bytes that can be freed now.
     pub left_bytes: u64,
-    /// The size of the values that have been deleted or replaced but are still readable.
-    pub readable_bytes: u64,
+    /// The size of the values that have been deleted or replaced but are still readable, if known.
+    pub readable_bytes: Option<u64>,
     /// The timestamp of the latest deletion or overwrite counted in `readable_bytes`.
     pub superseded_until: TxClock,
     /// Why some data could not be freed.

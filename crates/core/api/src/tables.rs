@@ -15,8 +15,8 @@ pub struct ReclaimBody {
     pub freed_bytes: u64,
     /// Bytes that can be freed now, before compression.
     pub left_bytes: u64,
-    /// Bytes of deleted and replaced values that can still be read, before compression.
-    pub readable_bytes: u64,
+    /// Bytes of deleted and replaced values that can still be read, before compression, if known.
+    pub readable_bytes: Option<u64>,
     /// When all of `readable_bytes` becomes reclaimable, in microseconds since 1970. Absent if the
     /// values are retained forever, or if there are none.
     pub readable_until: Option<u64>,
@@ -88,8 +88,8 @@ pub struct TableLine {
     /// The estimated size of the table's rows and their history on this peer's disk, in bytes.
     pub disk_bytes: u64,
     /// The estimated uncompressed size of the overwritten and deleted values that are still
-    /// readable on this peer.
-    pub history_bytes: u64,
+    /// readable on this peer. `None` if it is unknown.
+    pub history_bytes: Option<u64>,
     /// When the table was dropped, if applicable.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub dropped: Option<u64>,

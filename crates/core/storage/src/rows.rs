@@ -477,10 +477,10 @@ impl Rows {
         Ok(tables)
     }
 
-    /// A table, and the hidden tables that store its indexes and large values.
+    /// A table and its hidden tables.
     fn with_hidden_tables(&self, table: TableId) -> Vec<TableId> {
         let state = self.table_state(table).unwrap_or_default();
-        state.config().indexes.iter().map(|index| index.rows).chain(table.chunks()).chain([table]).collect()
+        table_states::hidden_tables(table, &state).chain([table]).collect()
     }
 
     /// The hidden tables that may contain large-value chunks.
@@ -505,7 +505,13 @@ impl Rows {
     pub fn history(&self, table: TableId) -> TableHistory {
         let tables = self.with_hidden_tables(table);
         let meta = self.meta_read();
-        lock(&self.inner.garbage).of_tables(&tables, &meta.horizons)
+        let mut history = lock(&self.inner.garbage).of_tables(&tables, &meta.horizons);
+        // Emptying a table does not visit its rows, so their size is unknown.
+        let emptied = meta.horizons.states.get(&table).map(|state| state.emptied_by(TxClock::MAX));
+        if let Some(emptied) = emptied.filter(|it| meta.horizons.of(table) < *it) {
+            (history.kept, history.kept_until) = (None, history.kept_until.max(emptied));
+        }
+        history
     }
 
     /// Whether advancing the table's horizon to `horizon` would make more space reclaimable.

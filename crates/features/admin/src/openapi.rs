@@ -205,7 +205,7 @@ fn schemas() -> Value {
                 "running": { "type": "boolean" },
                 "freedBytes": { "type": "integer" },
                 "leftBytes": { "type": "integer" },
-                "readableBytes": { "type": "integer" },
+                "readableBytes": { "type": ["integer", "null"] },
                 "readableUntil": { "type": ["integer", "null"] },
                 "peers": {
                     "type": "array",

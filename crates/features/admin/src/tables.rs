@@ -27,10 +27,10 @@ pub(crate) async fn list(view: &View<'_>, only: Option<TableId>, query: Option<&
     let insists = flag("count", parameter(query, "count"))?;
     let schema = view.schema();
     let mut settings = schema.settings();
-    let mut tables: BTreeMap<TableId, TableLine> =
-        only.map(|id| (id, TableLine::default())).into_iter().collect();
+    let empty = || TableLine { history_bytes: Some(0), ..TableLine::default() };
+    let mut tables: BTreeMap<TableId, TableLine> = only.map(|id| (id, empty())).into_iter().collect();
     for (name, table) in schema.tables() {
-        let line = tables.entry(table.id).or_default();
+        let line = tables.entry(table.id).or_insert_with(empty);
         (line.name, line.settings) = (Some(name.to_owned()), settings.remove(name).unwrap_or_default());
         line.oldest = table.retain.oldest_readable(view.now()).0;
     }
@@ -39,7 +39,7 @@ pub(crate) async fn list(view: &View<'_>, only: Option<TableId>, query: Option<&
         view.cell()?.monitor().tables().await?
     {
         purged.extend(was_purged.then(|| id.to_string()));
-        let line = tables.entry(id).or_default();
+        let line = tables.entry(id).or_insert_with(empty);
         (line.oldest, line.disk_bytes, line.history_bytes) = (oldest.0, disk_bytes, history_bytes);
     }
     // If the cohorts are unavailable, the list shows this peer's local state, in which dropped
@@ -47,7 +47,7 @@ pub(crate) async fn list(view: &View<'_>, only: Option<TableId>, query: Option<&
     for table in
         Tables(view.cell()?.admin()).dropped_tables(Instant::now() + QUICKLY).await.unwrap_or_default()
     {
-        let line = tables.entry(table.id).or_default();
+        let line = tables.entry(table.id).or_insert_with(empty);
         (line.name, line.settings, line.dropped) = (table.name, table.settings, Some(table.time.0));
         line.restorable_until = table.kept.readable_until(table.time).map(|time| time.0);
     }
@@ -115,7 +115,7 @@ fn body(table: TableId, retain: Retain, peers: BTreeMap<HostId, PeerReclaim>) ->
         running: peers.values().any(|it| it.running),
         freed_bytes: sum(|it| it.freed_bytes),
         left_bytes: sum(|it| it.left_bytes),
-        readable_bytes: sum(|it| it.readable_bytes),
+        readable_bytes: peers.values().map(|it| it.readable_bytes).sum(),
         readable_until: readable_until.map(|time| time.0),
         peers: peers
             .into_iter()
@@ -142,14 +142,14 @@ mod tests {
         let peer = |running, until| PeerReclaim {
             running,
             freed_bytes: 10,
-            readable_bytes: 5,
+            readable_bytes: Some(5),
             superseded_until: TxClock(until),
             ..PeerReclaim::default()
         };
         let peers = || BTreeMap::from([(HostId(1), peer(false, 100)), (HostId(2), peer(true, 200))]);
         let body = |retain| super::body(TableId(3), retain, peers());
         let sum = body(Retain::Micros(7));
-        assert_eq!((sum.running, sum.freed_bytes, sum.readable_bytes), (true, 20, 10));
+        assert_eq!((sum.running, sum.freed_bytes, sum.readable_bytes), (true, 20, Some(10)));
         assert_eq!(sum.readable_until, Some(207));
         assert_eq!(body(Retain::Forever).readable_until, None);
         assert_eq!(super::body(TableId(3), Retain::Micros(7), BTreeMap::new()).readable_until, None);

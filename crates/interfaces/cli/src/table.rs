@@ -256,7 +256,7 @@ fn render(tables: &[TableLine]) -> String {
             table.id.clone(),
             table.rows.map_or_else(|| "-".to_owned(), |rows| rows.to_string()),
             size(table.disk_bytes),
-            size(table.history_bytes),
+            table.history_bytes.map_or_else(|| "-".to_owned(), size),
             dropped.into_iter().chain(settings).collect::<Vec<_>>().join("; "),
         ]
     };
@@ -319,8 +319,12 @@ fn outcome(table: &str, body: &ReclaimBody, now: SystemTime) -> String {
         0 => format!("{table}: nothing to free on {peers}\n"),
         freed => format!("{table}: freed {} on {peers}\n", size(freed)),
     };
-    if body.readable_bytes != 0 {
-        let kept = size(body.readable_bytes);
+    if body.readable_bytes.is_none() && body.readable_until.is_none() {
+        text += "deleted or replaced rows may still be readable; their size is unknown\n";
+    } else if body.readable_bytes != Some(0) {
+        let kept = body
+            .readable_bytes
+            .map_or_else(|| "some".to_owned(), |bytes| format!("another {} of", size(bytes)));
         let until = match body.readable_until.map(|it| SystemTime::UNIX_EPOCH + Duration::from_micros(it)) {
             Some(until) if now < until => {
                 format!("this space can be freed after {}", humantime::format_rfc3339_seconds(until))
@@ -332,7 +336,7 @@ fn outcome(table: &str, body: &ReclaimBody, now: SystemTime) -> String {
             }
             None => "the table is configured to retain them forever".to_owned(),
         };
-        text += &format!("another {kept} of deleted or replaced rows can still be read; {until}\n");
+        text += &format!("{kept} deleted or replaced rows can still be read; {until}\n");
     }
     for peer in &body.peers {
         if let Some(trouble) = &peer.trouble {
@@ -366,11 +370,12 @@ mod tests {
         };
         let outcome =
             |body: ReclaimBody| outcome("t", &body, SystemTime::UNIX_EPOCH + Duration::from_secs(9));
-        assert_eq!(outcome(body(0, 0, None, None)), "t: nothing to free on 1 peer\n");
-        let text = outcome(body(5 << 20, 1 << 20, Some(86_400_000_000), Some("no room")));
+        assert_eq!(outcome(body(0, Some(0), None, None)), "t: nothing to free on 1 peer\n");
+        let text = outcome(body(5 << 20, Some(1 << 20), Some(86_400_000_000), Some("no room")));
         assert!(text.starts_with("t: freed 5"), "{text}");
         assert!(text.contains("can be freed after 1970-01-02T00:00:00Z\n0x1: no room\n"), "{text}");
-        assert!(outcome(body(0, 1, None, None)).contains("forever"));
-        assert!(outcome(body(0, 1, Some(1), None)).contains("temporarily"));
+        assert!(outcome(body(0, Some(1), None, None)).contains("forever"));
+        assert!(outcome(body(0, None, Some(1), None)).contains("temporarily"));
+        assert!(outcome(body(0, None, None, None)).contains("unknown"));
     }
 }

@@ -123,12 +123,13 @@ impl Monitor {
                         name,
                         oldest: horizon,
                         disk_bytes: 0,
-                        history_bytes: 0,
+                        history_bytes: Some(0),
                         was_purged,
                     });
                     info.oldest = info.oldest.max(horizon);
                     info.disk_bytes += disk_bytes;
-                    info.history_bytes += cohort.rows().history(id).kept;
+                    info.history_bytes =
+                        [info.history_bytes, cohort.rows().history(id).kept].into_iter().sum();
                 }
             }
             Ok(found.into_values().collect())

@@ -185,14 +185,14 @@ impl PeerState {
         if begin {
             replicas.iter().for_each(|(group, _)| self.reclaims.ask(*group));
         }
-        let mut sum = PeerReclaim::default();
+        let mut sum = PeerReclaim { readable_bytes: Some(0), ..PeerReclaim::default() };
         for (group, cohort) in replicas {
             let history = cohort.rows().history(table);
             let Progress { asked, running, freed, trouble } = self.reclaims.progress(group);
             sum.running |= running || asked.is_some();
             sum.freed_bytes += freed;
             sum.left_bytes += history.freed;
-            sum.readable_bytes += history.kept;
+            sum.readable_bytes = [sum.readable_bytes, history.kept].into_iter().sum();
             sum.superseded_until = sum.superseded_until.max(history.kept_until);
             sum.trouble = sum.trouble.or(trouble);
         }

@@ -142,8 +142,8 @@ pub struct TableInfo {
     /// The estimated size of the table's rows and their history on this host's disk.
     pub disk_bytes: u64,
     /// The uncompressed size of the overwritten and deleted values that are still readable on this
-    /// host.
-    pub history_bytes: u64,
+    /// host, if it is known.
+    pub history_bytes: Option<u64>,
     /// Whether the table has ever been purged.
     pub was_purged: bool,
 }

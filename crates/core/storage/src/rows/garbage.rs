@@ -172,13 +172,11 @@ pub struct Reclaimable {
 pub struct TableHistory {
     /// The uncompressed size, in bytes, of the data that the next reclaim will free.
     pub freed: u64,
-    /// Bytes that are deleted or replaced, but can still be read.
-    pub kept: u64,
-    /// The latest timestamp at which data counted in `kept` was deleted or replaced.
+    /// Bytes that are deleted or replaced, but can still be read. The size is unknown from a
+    /// restart until the next reclaim, and while the rows of an emptied table are readable.
+    pub kept: Option<u64>,
+    /// The latest known timestamp at which readable data was deleted or replaced.
     pub kept_until: TxClock,
-    /// Whether the counts are complete. After a restart, they are incomplete until a reclaim has
-    /// run.
-    pub counted: bool,
 }
 
 /// Locks the counts, ignoring poisoning because they remain valid after a panic.
@@ -220,9 +218,12 @@ impl Garbage {
     }
 
     pub(super) fn of_tables(&self, tables: &[TableId], horizons: &Horizons) -> TableHistory {
-        let mut sum = TableHistory { counted: true, ..TableHistory::default() };
+        let mut sum = TableHistory { kept: Some(0), ..TableHistory::default() };
         for (keyspace, table) in tables.iter().flat_map(|it| [(Keyspace::Past, *it), (Keyspace::Head, *it)]) {
-            sum.counted &= self.counted[keyspace.slot()];
+            if !self.counted[keyspace.slot()] {
+                sum.kept = None;
+            }
+
             let Some(ledger) = self.ledgers.get(&(keyspace, table)) else { continue };
             let freed = ledger.bytes(|at| horizons.frees(keyspace, table, at));
             let kept = ledger.bytes(|_| true) - freed;
@@ -230,7 +231,7 @@ impl Garbage {
             // Count only `Past`, to avoid double counting: until the next reclaim, overwritten
             // `Head` entries hold copies of the same values.
             if keyspace == Keyspace::Past && kept != 0 {
-                sum.kept += kept;
+                sum.kept = sum.kept.map(|sum| sum + kept);
                 sum.kept_until = sum.kept_until.max(ledger.0.last().map_or(TxClock::ZERO, |last| last.until));
             }
         }
@@ -349,7 +350,7 @@ mod tests {
         assert!(counts.frees_between(T, seconds(101), seconds(150)));
         assert!(!counts.frees_between(T, seconds(101), seconds(149)));
         let history = counts.of_tables(&[T], &up_to(150));
-        assert_eq!((history.freed, history.kept, history.kept_until), (18, 20, seconds(200)));
+        assert_eq!((history.freed, history.kept, history.kept_until), (18, Some(20), seconds(200)));
     }
 
     #[test]

@@ -15,6 +15,11 @@ use std::sync::atomic::Ordering;
 /// The assumed size of a table that does not yet have its own file.
 const SMALL_TABLE_BYTES: u64 = 64 << 10;
 
+/// The hidden tables that store a table's indexes and large values.
+pub(super) fn hidden_tables(table: TableId, state: &TableState) -> impl Iterator<Item = TableId> {
+    state.config().indexes.iter().map(|index| index.rows).chain(table.chunks())
+}
+
 impl Rows {
     /// The table's event history, or `None` if it has no events.
     pub fn table_state(&self, table: TableId) -> Option<Arc<TableState>> {
@@ -64,7 +69,7 @@ impl Rows {
             }
             // A table's indexes and chunks are removed together with its rows.
             let removes_rows = matches!(marker.event, TableEvent::Emptied | TableEvent::Purged);
-            let hidden = state.config().indexes.iter().map(|index| index.rows).chain(marker.table.chunks());
+            let hidden = hidden_tables(marker.table, state);
             let tables: Vec<_> = hidden.filter(|_| removes_rows).chain([marker.table]).collect();
             for table in tables {
                 let state = Arc::make_mut(horizons.states.entry(table).or_default());

@@ -83,5 +83,5 @@ fn overwritten_values_are_stored_once_and_freed_with_their_history() {
     assert_eq!(files(), 8);
     reclaim(&rows);
     assert_eq!(files(), 5);
-    assert_eq!(rows.history(TABLE).kept as usize / VALUE_BYTES, 4 * KEYS.len());
+    assert_eq!(rows.history(TABLE).kept.unwrap() as usize / VALUE_BYTES, 4 * KEYS.len());
 }

@@ -144,7 +144,9 @@ fn after_a_restart_one_reclaim_knows_what_later_horizons_free() {
     rows.checkpoint().unwrap();
     let rows = Rows::open(Arc::new(engine.crash())).unwrap();
     assert!(!rows.reclaimable(Keyspace::Past).counted);
+    assert_eq!(rows.history(TABLES[1]).kept, None);
     reclaim(&rows);
+    assert_eq!(rows.history(TABLES[1]).kept, Some(before.kept));
     assert_eq!(rows.reclaimable(Keyspace::Past), before);
     assert!(!rows.would_free(TABLES[1], time_of(0)) && rows.would_free(TABLES[1], time_of(3)));
     raise(&rows, 10, Some(TABLES[1]), time_of(3));

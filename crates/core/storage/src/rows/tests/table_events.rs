@@ -49,6 +49,17 @@ proptest! {
 }
 
 #[test]
+fn the_history_of_an_emptied_table_is_not_reported_as_empty() {
+    let rows = in_memory();
+    apply(&rows, 1, &[(1, vec![((1, 0), Some(1))])]).unwrap();
+    event(&rows, 2, TableEvent::Emptied, time_of(2));
+    let history = rows.history(TABLES[1]);
+    assert_eq!((history.kept, history.kept_until), (None, time_of(2)));
+    rows.apply(Changes { horizons: vec![(None, time_of(2))], ..Changes::at(3, Bytes::new()) }).unwrap();
+    assert_eq!(rows.history(TABLES[1]).kept, Some(0));
+}
+
+#[test]
 fn a_purge_deletes_the_files_of_old_rows_and_no_others() {
     let dir = tempfile::tempdir().unwrap();
     let rows = on_disk(dir.path());

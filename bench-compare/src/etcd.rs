@@ -72,7 +72,12 @@ pub struct EtcdClient {
 
 fn failure(error: Error) -> Failure {
     match error {
-        Error::GRpcStatus(status) => Failure::Named(status.code().description()),
+        Error::GRpcStatus(status) => {
+            // Failures are counted by their code, which does not name the cause.
+            static FIRST: std::sync::Once = std::sync::Once::new();
+            FIRST.call_once(|| eprintln!("the first error from the server: {}", status.message()));
+            Failure::Named(status.code().description())
+        }
         _ => Failure::Named("connection lost"),
     }
 }

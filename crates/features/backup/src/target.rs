@@ -169,8 +169,11 @@ impl Target {
             }
             [] => Err(BackupError::NoBackups(format!("{} has no backups of cell {wanted}", self.address))),
             _ => {
-                let mut text =
-                    format!("{} has backups of several cells; choose one with --from-cell:", self.address);
+                let mut text = format!(
+                    "{} has backups of several cells; choose one with the --from-cell option of \
+                     `skein restore` or `skein backup`:",
+                    self.address
+                );
                 for (cell, newest) in all {
                     text +=
                         &format!("\n{cell}, last backed up at {}", skein_api::format::moment(newest.until));

@@ -256,7 +256,7 @@ fn render(tables: &[TableLine]) -> String {
             table.id.clone(),
             table.rows.map_or_else(|| "-".to_owned(), |rows| rows.to_string()),
             size(table.disk_bytes),
-            table.history_bytes.map_or_else(|| "-".to_owned(), size),
+            table.history_bytes.map_or_else(|| "unknown".to_owned(), size),
             dropped.into_iter().chain(settings).collect::<Vec<_>>().join("; "),
         ]
     };

@@ -13,7 +13,7 @@ Examples:
 
 Deleted and overwritten rows remain readable for the table's retention period (`retain`), which by
 default extends back to 00:00 UTC yesterday. After that period, their disk space is freed
-automatically. `skein table reclaim` frees that space immediately.";
+automatically. `skein table reclaim` speeds this up, but does not shorten the retention period.";
 
 /// Arguments of `skein table`.
 #[derive(Debug, Args)]
@@ -90,7 +90,7 @@ pub enum TableVerb {
         #[arg(long)]
         yes: bool,
     },
-    /// Free the disk space of deleted rows now, on all peers
+    /// Free the disk space of rows that are past their retention period
     Reclaim {
         /// The table: a name from the schema, or an ID such as 0x1
         table: String,

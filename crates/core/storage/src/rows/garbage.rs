@@ -110,7 +110,11 @@ fn span(time: TxClock) -> u64 {
 
 /// Byte counts for one table in one keyspace, in ascending order of the horizon that frees them.
 #[derive(Debug, Default)]
-struct Ledger(Vec<Span>);
+struct Ledger {
+    spans: Vec<Span>,
+    /// A timestamp that new spans do not cross; see [`Garbage::split_at`].
+    boundary: TxClock,
+}
 
 #[derive(Debug, Clone, Copy)]
 struct Span {
@@ -121,17 +125,19 @@ struct Span {
 
 impl Ledger {
     fn add(&mut self, at: TxClock, bytes: u64) {
-        let place = match self.0.last() {
-            Some(last) if span(last.until) < span(at) => self.0.len(),
-            _ => self.0.partition_point(|it| span(it.until) < span(at)),
+        let boundary = self.boundary;
+        let span = |time| (span(time), boundary < time);
+        let place = match self.spans.last() {
+            Some(last) if span(last.until) < span(at) => self.spans.len(),
+            _ => self.spans.partition_point(|it| span(it.until) < span(at)),
         };
-        match self.0.get_mut(place) {
+        match self.spans.get_mut(place) {
             Some(same) if span(same.until) == span(at) => {
                 same.until = same.until.max(at);
                 same.bytes += bytes;
             }
             _ => {
-                self.0.insert(place, Span { until: at, bytes });
+                self.spans.insert(place, Span { until: at, bytes });
                 self.thin_out();
             }
         }
@@ -140,18 +146,19 @@ impl Ledger {
     /// Merges the two adjacent spans with the least garbage. The bytes in the earlier span are then
     /// reported as reclaimable slightly later.
     fn thin_out(&mut self) {
-        if self.0.len() <= SPANS_MAX {
+        if self.spans.len() <= SPANS_MAX {
             return;
         }
-        let least = (1..self.0.len() - 1).min_by_key(|at| self.0[at - 1].bytes + self.0[*at].bytes);
+        let least =
+            (1..self.spans.len() - 1).min_by_key(|at| self.spans[at - 1].bytes + self.spans[*at].bytes);
         if let Some(at) = least {
-            self.0[at].bytes += self.0[at - 1].bytes;
-            self.0.remove(at - 1);
+            self.spans[at].bytes += self.spans[at - 1].bytes;
+            self.spans.remove(at - 1);
         }
     }
 
     fn bytes(&self, is_freed: impl Fn(TxClock) -> bool) -> u64 {
-        self.0.iter().take_while(|span| is_freed(span.until)).map(|span| span.bytes).sum()
+        self.spans.iter().take_while(|span| is_freed(span.until)).map(|span| span.bytes).sum()
     }
 }
 
@@ -188,6 +195,8 @@ pub(super) fn lock<T>(counts: &Mutex<T>) -> MutexGuard<'_, T> {
 #[derive(Debug)]
 pub(super) struct Garbage {
     ledgers: HashMap<(Keyspace, TableId), Ledger>,
+    /// The counts from before the running recount, which remain valid until it succeeds.
+    before_recount: HashMap<(Keyspace, TableId), Ledger>,
     /// Whether the counts for each keyspace are complete, indexed by [`Keyspace::slot`].
     counted: [bool; 4],
     /// The latest timestamp counted so far.
@@ -197,7 +206,12 @@ pub(super) struct Garbage {
 impl Garbage {
     /// Creates the statistics for a newly opened store.
     pub(super) fn new(empty: bool) -> Garbage {
-        Garbage { ledgers: HashMap::new(), counted: [empty; 4], latest: TxClock::ZERO }
+        Garbage {
+            ledgers: HashMap::new(),
+            before_recount: HashMap::new(),
+            counted: [empty; 4],
+            latest: TxClock::ZERO,
+        }
     }
 
     pub(super) fn add(&mut self, Additions(new): Additions) {
@@ -207,9 +221,23 @@ impl Garbage {
         }
     }
 
+    /// Keeps a table's garbage up to a truncation apart from later garbage, whose retention period
+    /// would otherwise apply to both.
+    pub(super) fn split_at(&mut self, table: TableId, time: TxClock) {
+        for keyspace in [Keyspace::Past, Keyspace::Head] {
+            self.ledgers.entry((keyspace, table)).or_default().boundary = time;
+        }
+    }
+
+    fn ledgers_of(&self, keyspace: Keyspace, table: TableId) -> impl Iterator<Item = &Ledger> {
+        [&self.before_recount, &self.ledgers].into_iter().filter_map(move |it| it.get(&(keyspace, table)))
+    }
+
     pub(super) fn reclaimable(&self, keyspace: Keyspace, horizons: &Horizons) -> Reclaimable {
         let mut sum = Reclaimable { counted: self.counted[keyspace.slot()], ..Reclaimable::default() };
-        for ((_, table), ledger) in self.ledgers.iter().filter(|((it, _), _)| *it == keyspace) {
+        for ((_, table), ledger) in
+            self.ledgers.iter().chain(&self.before_recount).filter(|((it, _), _)| *it == keyspace)
+        {
             let freed = ledger.bytes(|at| horizons.frees(keyspace, *table, at));
             sum.freed += freed;
             sum.kept += ledger.bytes(|_| true) - freed;
@@ -224,15 +252,17 @@ impl Garbage {
                 sum.kept = None;
             }
 
-            let Some(ledger) = self.ledgers.get(&(keyspace, table)) else { continue };
-            let freed = ledger.bytes(|at| horizons.frees(keyspace, table, at));
-            let kept = ledger.bytes(|_| true) - freed;
-            sum.freed += freed;
-            // Count only `Past`, to avoid double counting: until the next reclaim, overwritten
-            // `Head` entries hold copies of the same values.
-            if keyspace == Keyspace::Past && kept != 0 {
-                sum.kept = sum.kept.map(|sum| sum + kept);
-                sum.kept_until = sum.kept_until.max(ledger.0.last().map_or(TxClock::ZERO, |last| last.until));
+            for ledger in self.ledgers_of(keyspace, table) {
+                let freed = ledger.bytes(|at| horizons.frees(keyspace, table, at));
+                let kept = ledger.bytes(|_| true) - freed;
+                sum.freed += freed;
+                // Count only `Past`, to avoid double counting: until the next reclaim, overwritten
+                // `Head` entries hold copies of the same values.
+                if keyspace == Keyspace::Past && kept != 0 {
+                    sum.kept = sum.kept.map(|sum| sum + kept);
+                    sum.kept_until =
+                        sum.kept_until.max(ledger.spans.last().map_or(TxClock::ZERO, |last| last.until));
+                }
             }
         }
         sum
@@ -241,30 +271,32 @@ impl Garbage {
     /// Whether a horizon between `from` (exclusive) and `to` would free any of the table's data.
     pub(super) fn frees_between(&self, table: TableId, from: TxClock, to: TxClock) -> bool {
         [Keyspace::Past, Keyspace::Head].into_iter().any(|keyspace| {
-            let ledger = self.ledgers.get(&(keyspace, table));
-            ledger.is_some_and(|it| it.0.iter().any(|span| from < span.until && span.until <= to))
+            self.ledgers_of(keyspace, table)
+                .any(|it| it.spans.iter().any(|span| from < span.until && span.until <= to))
         })
     }
 
     /// Begins to recount a keyspace during a compaction that sees everything applied so far.
     pub(super) fn begin(&mut self, keyspace: Keyspace) -> Recount {
-        let before = self.ledgers.extract_if(|(it, _), _| *it == keyspace).collect();
+        self.before_recount = self.ledgers.extract_if(|(it, _), _| *it == keyspace).collect();
         // If the keyspace has not been counted since the store was opened, its latest timestamp is
         // unknown, so recount all entries.
         let until = if self.counted[keyspace.slot()] { self.latest } else { TxClock::MAX };
-        Recount { keyspace: Some(keyspace), until, before, kept: HashMap::new() }
+        Recount { keyspace: Some(keyspace), until, kept: HashMap::new() }
     }
 
     /// Adopts the counts from a successful compaction, or restores the previous counts after a
     /// failure.
     pub(super) fn end(&mut self, keyspace: Keyspace, recount: Recount, done: bool) {
         self.counted[keyspace.slot()] |= done;
-        let ledgers = if done { recount.kept } else { recount.before };
+        let before = std::mem::take(&mut self.before_recount);
+        let ledgers = if done { recount.kept } else { before };
         for (key, ledger) in ledgers {
-            self.latest = self.latest.max(ledger.0.last().map_or(TxClock::ZERO, |last| last.until));
+            self.latest = self.latest.max(ledger.spans.last().map_or(TxClock::ZERO, |last| last.until));
             let joined = self.ledgers.entry(key).or_default();
             let newer = std::mem::replace(joined, ledger);
-            newer.0.iter().for_each(|span| joined.add(span.until, span.bytes));
+            joined.boundary = joined.boundary.max(newer.boundary);
+            newer.spans.iter().for_each(|span| joined.add(span.until, span.bytes));
         }
     }
 }
@@ -277,7 +309,6 @@ pub(super) struct Recount {
     /// The latest timestamp that the recount covers. Later entries are counted when they are
     /// applied.
     until: TxClock,
-    before: HashMap<(Keyspace, TableId), Ledger>,
     kept: HashMap<(Keyspace, TableId), Ledger>,
 }
 
@@ -358,7 +389,7 @@ mod tests {
         let mut plan: Vec<(u64, u64)> = (0..10_000).map(|at| (at * 60, 1)).collect();
         plan.push((300_001, 1_000_000));
         let counts = counted(&plan);
-        assert!(counts.ledgers[&(Keyspace::Past, T)].0.len() <= SPANS_MAX);
+        assert!(counts.ledgers[&(Keyspace::Past, T)].spans.len() <= SPANS_MAX);
         let freed = |horizon| counts.reclaimable(Keyspace::Past, &up_to(horizon)).freed;
         assert!(freed(300_000 - 3600) < 10_000);
         assert!(1_000_000 <= freed(300_010));
@@ -393,6 +424,7 @@ mod tests {
             let mut meanwhile = Additions::default();
             meanwhile.add(Superseded { keyspace: Keyspace::Past, table: T, at: seconds(300), bytes: 5 });
             counts.add(meanwhile);
+            assert_eq!(counts.of_tables(&[T], &up_to(0)).kept, Some(32), "during the recount");
             for (key, value) in [200, 300].map(past_entry) {
                 recount.keep(&key, ValuePrefix::whole(&value), &Horizons::default());
             }

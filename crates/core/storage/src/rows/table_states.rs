@@ -80,6 +80,9 @@ impl Rows {
                         garbage.add(Superseded { keyspace: Keyspace::Head, table, at: *time, bytes });
                     }
                 }
+                if removes_rows {
+                    lock(&self.inner.garbage).split_at(table, *time);
+                }
                 state.mark(marker, *time);
                 unwritten.insert(table);
             }

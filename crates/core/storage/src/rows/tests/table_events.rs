@@ -60,6 +60,18 @@ fn the_history_of_an_emptied_table_is_not_reported_as_empty() {
 }
 
 #[test]
+fn purged_history_stays_reclaimable_if_rows_are_overwritten_at_once() {
+    let rows = in_memory();
+    let put = |index: usize| apply(&rows, index as u64, &[(index, vec![((1, 0), Some(1))])]).unwrap();
+    (1..=2).for_each(put);
+    event(&rows, 3, TableEvent::Purged, time_of(3));
+    let freed = rows.reclaimable(Keyspace::Past).freed;
+    assert_ne!(freed, 0);
+    (4..=5).for_each(put);
+    assert!(freed <= rows.reclaimable(Keyspace::Past).freed);
+}
+
+#[test]
 fn a_purge_deletes_the_files_of_old_rows_and_no_others() {
     let dir = tempfile::tempdir().unwrap();
     let rows = on_disk(dir.path());

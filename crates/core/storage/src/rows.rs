@@ -517,8 +517,8 @@ impl Rows {
     /// Whether advancing the table's horizon to `horizon` would make more space reclaimable.
     pub fn would_free(&self, table: TableId, horizon: TxClock) -> bool {
         // `meta` is always locked before `garbage`.
-let current = self.horizon(table);
-lock(&self.inner.garbage).frees_between(table, current, horizon)
+        let current = self.horizon(table);
+        lock(&self.inner.garbage).frees_between(table, current, horizon)
     }
 
     /// Compacts entire keyspaces to drop all data that is not visible at any readable timestamp.

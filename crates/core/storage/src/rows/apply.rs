@@ -7,7 +7,7 @@ use super::garbage::{Additions, Superseded, lock};
 use super::origins::{IndexEntry, PRESENT};
 use super::retention::Raise;
 use super::{Rows, RowsError, compression, meta};
-use crate::engine::{BlobRef, Keyspace, VALUE_PREFIX_BYTES, View, Wait, WriteBatch};
+use crate::engine::{BlobRef, Keyspace, VALUE_PREFIX_BYTES, ValuePrefix, View, Wait, WriteBatch};
 use bytes::{Bytes, BytesMut};
 use hashbrown::HashTable;
 use hashbrown::hash_table::Entry;
@@ -229,16 +229,25 @@ impl Rows {
         let (mut prefix, mut growth) = (Vec::new(), 0);
         for row in rows {
             let (table, row_key) = codec::split_head_key(&row.key).unwrap_or((TableId(0), &[]));
+            let state = self.table_state(table);
+            let emptied_after = |time| state.as_ref()?.emptied_after(time);
             if !row.past.is_empty() {
                 codec::past_prefix(table, row_key, &mut prefix);
                 for (time, version) in row.past {
                     let key = codec::put_past_key(&prefix, time, &mut out);
+                    // A truncation may have deleted the version before it was overwritten.
+                    let deleted_at = emptied_after(time).unwrap_or(TxClock::MAX);
+                    let mut count = |value: ValuePrefix<'_>| {
+                        if let Some(new) = Superseded::of(Keyspace::Past, &key, value) {
+                            garbage.add(Superseded { at: new.at.min(deleted_at), ..new });
+                        }
+                    };
                     if let Some((_, mut blob)) = row.blob.clone().filter(|(stored, _)| *stored == time) {
                         blob.prefix_mut().copy_from_slice(&version[..VALUE_PREFIX_BYTES]);
-                        Superseded::of(Keyspace::Past, &key, blob.prefix()).inspect(|it| garbage.add(*it));
+                        count(blob.prefix());
                         batch.push_blob(key, blob);
                     } else {
-                        garbage.add_entry(Keyspace::Past, &key, &version);
+                        count(ValuePrefix::whole(&version));
                         batch.push(Keyspace::Past, key, version);
                     }
                 }
@@ -250,10 +259,8 @@ impl Rows {
                     version = whole;
                 }
                 if !table.is_reserved() {
-                    let is_emptied =
-                        |time| self.table_state(table).is_some_and(|it| it.emptied_after(time).is_some());
                     growth += i64::from(codec::decode_stamp(&version).is_ok_and(|(_, live)| live));
-                    growth -= i64::from(row.live_since.is_some_and(|time| !is_emptied(time)));
+                    growth -= i64::from(row.live_since.is_some_and(|time| emptied_after(time).is_none()));
                 }
                 garbage.add(Superseded::head(table, time, &row.key, row.bytes, &version));
                 put_end(&mut batch, &row.key, row.end, &version)?;

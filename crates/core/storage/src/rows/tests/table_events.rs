@@ -67,7 +67,9 @@ fn purged_history_stays_reclaimable_if_rows_are_overwritten_at_once() {
     event(&rows, 3, TableEvent::Purged, time_of(3));
     let freed = rows.reclaimable(Keyspace::Past).freed;
     assert_ne!(freed, 0);
-    (4..=5).for_each(put);
+    put(4);
+    assert_eq!(rows.history(TABLES[1]).kept, Some(0));
+    put(5);
     assert!(freed <= rows.reclaimable(Keyspace::Past).freed);
 }
 

@@ -227,6 +227,8 @@ impl Rows {
             batch.push(Keyspace::Tx, key, value);
         }
         let (mut prefix, mut growth) = (Vec::new(), 0);
+        // Kept apart from `garbage`, which merges nearby timestamps.
+        let mut truncated = Additions::default();
         for row in rows {
             let (table, row_key) = codec::split_head_key(&row.key).unwrap_or((TableId(0), &[]));
             let state = self.table_state(table);
@@ -237,10 +239,13 @@ impl Rows {
                     let key = codec::put_past_key(&prefix, time, &mut out);
                     // A truncation may have deleted the version before it was overwritten.
                     let deleted_at = emptied_after(time).unwrap_or(TxClock::MAX);
-                    let mut count = |value: ValuePrefix<'_>| {
-                        if let Some(new) = Superseded::of(Keyspace::Past, &key, value) {
-                            garbage.add(Superseded { at: new.at.min(deleted_at), ..new });
+                    let mut count = |value: ValuePrefix<'_>| match Superseded::of(Keyspace::Past, &key, value)
+                    {
+                        Some(new) if deleted_at < new.at => {
+                            truncated.add(Superseded { at: deleted_at, ..new })
                         }
+                        Some(new) => garbage.add(new),
+                        None => {}
                     };
                     if let Some((_, mut blob)) = row.blob.clone().filter(|(stored, _)| *stored == time) {
                         blob.prefix_mut().copy_from_slice(&version[..VALUE_PREFIX_BYTES]);
@@ -322,6 +327,7 @@ impl Rows {
         if ends {
             inner.ends.store(true, Ordering::Release);
         }
+        garbage.append(truncated);
         lock(&inner.garbage).add(garbage);
         let needs_count = !events.is_empty() || changes.ownership.is_some();
 

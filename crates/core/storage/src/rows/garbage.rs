@@ -87,6 +87,11 @@ impl Additions {
         }
     }
 
+    /// Appends other totals without merging them.
+    pub(super) fn append(&mut self, other: Additions) {
+        self.0.extend(other.0);
+    }
+
     /// Most batches touch few tables, so a short backward search finds the matching total.
     pub(super) fn add(&mut self, new: Superseded) {
         const LOOK_BACK: usize = 4;

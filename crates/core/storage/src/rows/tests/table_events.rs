@@ -62,15 +62,21 @@ fn the_history_of_an_emptied_table_is_not_reported_as_empty() {
 #[test]
 fn purged_history_stays_reclaimable_if_rows_are_overwritten_at_once() {
     let rows = in_memory();
-    let put = |index: usize| apply(&rows, index as u64, &[(index, vec![((1, 0), Some(1))])]).unwrap();
-    (1..=2).for_each(put);
+    let put = |index: usize, keys: &[usize]| {
+        apply(&rows, index as u64, &[(index, keys.iter().map(|key| ((1, *key), Some(1))).collect())])
+            .unwrap();
+    };
+    (1..=2).for_each(|index| put(index, &[0, 1]));
     event(&rows, 3, TableEvent::Purged, time_of(3));
     let freed = rows.reclaimable(Keyspace::Past).freed;
     assert_ne!(freed, 0);
-    put(4);
+    put(4, &[0]);
     assert_eq!(rows.history(TABLES[1]).kept, Some(0));
-    put(5);
+    put(5, &[0, 1]);
     assert!(freed <= rows.reclaimable(Keyspace::Past).freed);
+    let kept = rows.history(TABLES[1]).kept;
+    reclaim(&rows);
+    assert_eq!(kept, rows.history(TABLES[1]).kept, "the recount disagrees");
 }
 
 #[test]

@@ -401,6 +401,11 @@ impl Peer for WholePeer {
         }
         let store = self.machine.store;
         let digest = |(group, cohort): (RaftGroupId, skein_cohort::Cohort)| {
+            // An intent that recovery cannot resolve would hold back the closed timestamp forever.
+            let undecided = cohort.undecided(Duration::from_millis(300));
+            if let Some(it) = undecided.iter().find(|it| it.intent.committed.is_none()) {
+                return Err(Trouble::Nothing(format!("{group}: transaction {} is undecided", it.intent.id)));
+            }
             let applied = cohort.status().applied_end;
             let broken = |error: &dyn std::fmt::Display| Trouble::Broken(format!("{group}: {error}"));
             let rows = cohort.rows();

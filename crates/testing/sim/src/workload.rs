@@ -348,6 +348,12 @@ impl<P: Peer> Client<P> {
             ops.push(RowOp { expect, ..RowOp::new(row.table, row.key.clone(), op) });
             changes.insert(row, change);
         }
+        // Operations that are always skipped must not affect the outcome or its recovery.
+        if P::OVER_COHORTS && self.shared.plan.seed % 10 == 7 && self.rng.one_in(2) {
+            let op = RowOp::new(TABLE, format!("skipped {id}").into(), WriteOp::Delete);
+            let expect = vec![Expect::VersionIn(vec![TxClock(1)])];
+            ops.insert(0, RowOp { expect, or_skip: true, ..op });
+        }
         let author = Some(author_of(&id.to_string()));
         let tx = Transaction { id, id_from_client: from_client, condition: None, author, ops };
         self.send_first(tx, demand, changes, kind.name()).await;
@@ -444,7 +450,7 @@ impl<P: Peer> Client<P> {
     /// Retries a transaction sent by any client, even if it has already succeeded.
     async fn repeat(&mut self) {
         let Some(sent) = self.somebodys() else { return };
-        let changes = sent.tx.ops.iter().filter_map(|op| {
+        let changes = sent.tx.ops.iter().filter(|op| !op.or_skip).filter_map(|op| {
             let change = match &op.op {
                 WriteOp::Create(value) => Change::Create(value.bytes.clone()),
                 WriteOp::Update(value) => Change::Put(value.bytes.clone()),

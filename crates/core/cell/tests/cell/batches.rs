@@ -4,6 +4,7 @@ use crate::peers::value;
 use crate::peers::{Peers, TABLE, hosts, key, soon, whole_table};
 use bytes::Bytes;
 use skein_cell::{Cell, RequestError, TxOutcome, TxStatus};
+use skein_cohort::two_phase::{Begin, Stage, TxState};
 use skein_model::{Expect, Refusal, RowOp, Transaction, TxClock, TxId, Value, WriteOp, row_hash};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -235,5 +236,59 @@ async fn transfers_go_on_when_a_peer_that_runs_some_of_them_and_leads_cohorts_is
         bank(&mut peers, &[1, 3], async |_| tokio::time::sleep(Duration::from_secs(2)).await).await;
     assert!(0 < done);
     assert_eq!(total(peers.cell(3)).await.unwrap(), TOTAL);
+    peers.stop().await;
+}
+
+/// Prepares operations in the cohort of their rows, like a coordinator that then fails.
+async fn prepare(peers: &Peers, tx: Transaction, stage: Option<Stage>) {
+    let position = row_hash(TABLE, &tx.ops[0].key) as usize & 3;
+    let state = peers.cell(1).state();
+    let replicas = peers.cell(1).monitor().replicas();
+    let (_, cohort) = replicas.iter().find(|it| it.0 == state.cohorts[position].group).unwrap();
+    let begin = Begin { tx, fingerprint: 0, attempt: 1, division: state.division, stage };
+    let response = cohort.begin(begin, Duration::from_secs(10), soon()).await;
+    assert!(matches!(response, Ok(TxState::Prepared { .. })), "{response:?}");
+}
+
+/// Starts one peer that leads four cohorts.
+async fn four_local_cohorts() -> Peers {
+    let mut peers = Peers::new();
+    peers.start_all(1).await;
+    peers.put_atlas(1, &[&[1], &[1], &[1], &[1]]).await;
+    for cohort in 0..4 {
+        peers.put(1, &key_in(cohort), "1").await;
+    }
+    peers
+}
+
+fn skipped(key: &str) -> RowOp {
+    RowOp { or_skip: true, ..op(key, WriteOp::Create(value("9"))) }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn recovery_commits_an_acknowledged_batch_with_a_skipped_operation() {
+    let peers = four_local_cohorts().await;
+    let (written, existing) = (key_in(0), key_in(1));
+    let tx = batch(peers.cell(1), vec![update(&written, "2")]);
+    let participants = [&written, &existing].map(|key| row_hash(TABLE, key.as_bytes())).to_vec();
+    tokio::join!(
+        prepare(&peers, tx.with_ops(vec![skipped(&existing)]), None),
+        prepare(&peers, tx.clone(), Some(Stage { owner: 1, participants })),
+    );
+    assert_eq!(read(peers.cell(1), &written).await.unwrap().1, 2);
+    assert_eq!(read(peers.cell(1), &existing).await.unwrap().1, 1);
+    peers.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn recovery_removes_an_abandoned_intent_whose_operations_were_all_skipped() {
+    let peers = four_local_cohorts().await;
+    let tx = batch(peers.cell(1), vec![update(&key_in(0), "2")]);
+    prepare(&peers, tx.with_ops(vec![skipped(&key_in(1))]), None).await;
+    let replicas = peers.cell(1).monitor().replicas();
+    peers
+        .until("no intent is left", |_| replicas.iter().all(|it| it.1.undecided(Duration::ZERO).is_empty()))
+        .await;
+    drop(replicas);
     peers.stop().await;
 }

@@ -9,7 +9,6 @@ use super::{Latest, Observed, Plan, ProposedState, ProposedTx, Sequencer, Stop, 
 use crate::rules::entry::{Intent, Outcome, Step, Write};
 use crate::rules::lock_table::{Lock, PreparedTx};
 use crate::rules::two_phase::{Begin, TxDecision, TxKnowledge, TxQuery, TxRequest, TxState, rule};
-use skein_model::apps::EventKey;
 use skein_model::planted::{self, Bug};
 use skein_model::{Transaction, TxClock, TxId, WriteOp, row_hash};
 use std::sync::Arc;
@@ -168,9 +167,10 @@ impl Sequencer {
         let (mut holds, mut writes) = (Vec::new(), added);
         for (position, op) in tx.ops.iter().enumerate().filter(|_| prepare) {
             if skipped.contains(&position) {
-                // Lock the event's placeholder key, so that later events in the same lane wait for
-                // this event, which may be acknowledged before them.
-                holds.extend(EventKey::placeholder_of(op).map(|_| (op.table, op.key.clone())));
+                // Every operation's row must be in the intent, because recovery identifies a
+                // participant by its rows. Locking an event's placeholder key also makes later
+                // events in the same lane wait for this one.
+                holds.push((op.table, op.key.clone()));
                 continue;
             }
             let value = match &op.op {

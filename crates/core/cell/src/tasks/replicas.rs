@@ -146,14 +146,15 @@ impl PeerState {
             Ok(None) => false,
             Ok(Some(cohort)) => {
                 self.groups.failed().remove(&group);
+                // Hold this lock so that neither transaction recovery nor rollback detection can
+                // miss the replica.
+                let mut open = self.groups.open();
                 crate::tasks::transaction_recovery::begin(
                     self.weak(),
                     group,
                     &cohort,
                     self.stopping.subscribe(),
                 );
-                // Hold this lock so that rollback detection cannot miss the replica.
-                let mut open = self.groups.open();
                 if let Some(distrust) = self.marks.distrust_of(group) {
                     cohort.distrust(&distrust.why);
                 } else if was_trusted && self.marks.may_have_forgotten(group) {

@@ -16,7 +16,7 @@
 
 use super::{EntryError, Reader, Write, decode_write, encode_write};
 use bytes::{BufMut, Bytes, BytesMut};
-use skein_model::limits::{KEY_BYTES_MAX, TX_ID_DIGITS_MAX};
+use skein_model::limits::{STORED_KEY_BYTES_MAX, TX_ID_DIGITS_MAX};
 use skein_model::{TableId, TxClock, TxId};
 
 /// The format version of a stored intent.
@@ -199,7 +199,7 @@ fn decode_held(r: &mut Reader, id: TxId, fingerprint: u64, attempt: u32) -> Resu
     for _ in 0..r.u32("holds")? {
         let table = TableId(r.u64("table")?);
         let key_len = r.u16("key length")?;
-        holds.push((table, r.bytes(key_len as usize, KEY_BYTES_MAX, "key")?));
+        holds.push((table, r.bytes(key_len as usize, STORED_KEY_BYTES_MAX, "key")?));
     }
     let mut writes = Vec::new();
     for _ in 0..r.u32("writes")? {

@@ -18,12 +18,14 @@ use std::time::{Duration, Instant};
 /// Small limits, to force frequent segment rollovers and checkpoints.
 const FLAGS: [&str; 5] = ["--solo", "--log-segment", "64KiB", "--checkpoint-every", "96KiB"];
 const CLIENTS: u64 = 8;
+/// The maximum number of additional kills for a run that has not yet covered all cases.
+const EXTRA_KILLS_MAX: u64 = 20;
 
 #[test]
 fn whatever_a_kill_meets_acknowledged_writes_stay_and_no_batch_is_half_there() {
     let mut rng = Rng::of_run(20_261_122);
     let root = tempfile::tempdir().unwrap();
-    die_again_and_again(&root.path().join("data"), (&FLAGS, 2000), &mut rng, |_| {});
+    die_again_and_again(&root.path().join("data"), (&FLAGS, 2000), &mut rng, |_| true);
 }
 
 #[test]
@@ -33,9 +35,9 @@ fn whatever_a_power_failure_meets_acknowledged_writes_stay_though_all_that_was_n
     let mut rng = Rng::of_run(20_261_223);
     let mut lost = 0;
     die_again_and_again(&disk.path().join("data"), (&FLAGS, 2000), &mut rng, |rng| {
-        lost += disk.lose_power(rng)
+        lost += disk.lose_power(rng);
+        0 < lost
     });
-    assert!(0 < lost, "everything was always synced: this test tests too little");
     eprintln!("{lost} sectors and changes of names were lost");
 }
 
@@ -46,27 +48,39 @@ fn values_in_blob_files_survive_power_failures() {
     let Some(mut disk) = or_skip("fuse", Mounted::new()) else { return };
     let (dir, mut rng) = (disk.path().join("data"), Rng::of_run(20_261_229));
     let flags = ["--solo", "--log-segment", "1MiB", "--checkpoint-every", "1MiB"];
-    die_again_and_again(&dir, (&flags, 16_000), &mut rng, |rng| _ = disk.lose_power(rng));
-    assert_ne!(std::fs::read_dir(dir.join("cohorts/0000000000000001/1/blobs")).unwrap().count(), 0);
+    die_again_and_again(&dir, (&flags, 16_000), &mut rng, |rng| {
+        disk.lose_power(rng);
+        std::fs::read_dir(dir.join("cohorts/0000000000000001/1/blobs")).is_ok_and(|files| files.count() != 0)
+    });
 }
 
 /// Repeatedly kills the server, under load and during startup. After each kill, calls `befalls`,
 /// which may damage the disk, and then checks all stored data.
+///
+/// The amount of work between kills depends on timing. The test therefore continues until it has
+/// recovered from a recycled log, and `befalls` returns true because its own case is covered.
 fn die_again_and_again(
     dir: &Path,
     (flags, value_bytes_max): (&[&str], u64),
     rng: &mut Rng,
-    mut befalls: impl FnMut(&mut Rng),
+    mut befalls: impl FnMut(&mut Rng) -> bool,
 ) {
     let kills = number_from_environment("SKEIN_KILLS").unwrap_or(4);
     let mut server = serve_new(flags, dir);
 
     let mut load = Load { value_bytes_max, ..Load::default() };
     let mut ledger = Ledger::default();
-    for round in 0..kills {
+    let (mut is_recycled, mut is_covered) = (false, false);
+    for round in 0..kills + EXTRA_KILLS_MAX {
+        if kills <= round && is_recycled && is_covered {
+            break;
+        }
         let acks = 30 + rng.below(400);
-        work_until_killed(server, &mut load, &mut ledger, acks, rng);
-        befalls(rng);
+        // A periodic job recycles the log, and a short round may end before the job runs.
+        let is_enough = |done| acks <= done && (round + 1 < kills || 1 < oldest_segment(dir));
+        work_until_killed(server, &mut load, &mut ledger, is_enough, rng);
+        is_covered = befalls(rng);
+        is_recycled = 1 < oldest_segment(dir);
         let cut_starts = [0, 0, 1, 3][rng.below(4) as usize];
         for _ in 0..cut_starts {
             let starting = Starting::spawn(flags, dir);
@@ -89,13 +103,20 @@ fn die_again_and_again(
     let complaints = server.complaints();
     assert!(!complaints.contains("panicked"), "{complaints}");
     server.stop();
-    assert!(1 < oldest_segment(dir), "the log was never recycled: this test tests too little");
+    assert!(is_recycled, "the log was never recycled");
+    assert!(is_covered, "no kill covered the case that this test is for");
     assert_healthy(dir);
 }
 
-/// Runs the client load, terminates the server in one of several ways, and adds the results to the
-/// ledger.
-fn work_until_killed(server: Server, load: &mut Load, ledger: &mut Ledger, acks: u64, rng: &mut Rng) {
+/// Runs the client load until `is_enough` accepts the number of acknowledged writes. Then
+/// terminates the server in one of several ways, and adds the results to the ledger.
+fn work_until_killed(
+    server: Server,
+    load: &mut Load,
+    ledger: &mut Ledger,
+    is_enough: impl Fn(u64) -> bool,
+    rng: &mut Rng,
+) {
     load.may_remove.store(false, Ordering::SeqCst);
     let load = &*load;
     let before = load.acknowledged.load(Ordering::Relaxed);
@@ -106,7 +127,7 @@ fn work_until_killed(server: Server, load: &mut Load, ledger: &mut Ledger, acks:
             .into_iter()
             .map(|client| scope.spawn(move || client.run()))
             .collect();
-        within(|| (before + acks <= load.acknowledged.load(Ordering::Relaxed)).then_some(()));
+        within(|| is_enough(load.acknowledged.load(Ordering::Relaxed) - before).then_some(()));
         pass(Duration::from_micros(rng.below(4000)));
         load.may_remove.store(true, Ordering::SeqCst);
         match rng.below(10) {

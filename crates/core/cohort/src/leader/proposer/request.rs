@@ -5,7 +5,8 @@ use crate::leader::sequencer::{Observed, OwnershipCommand, Sequencer};
 use crate::replica::shared::Reply;
 use crate::rules::ownership::OwnershipStep;
 use crate::rules::two_phase::{Begin, TxQuery, TxRequest};
-use skein_model::system_tables::{APP_EVENTS, MARKERS};
+use skein_model::apps::EventKey;
+use skein_model::system_tables::MARKERS;
 use skein_model::{Marker, RowOp, TableId, Transaction, TxClock, TxId, WriteOp};
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -144,7 +145,7 @@ impl Request {
                 let participants = begin.stage.as_ref().map_or(0, |stage| stage.participants.len());
                 // If a conflict record or an event replaces an operation, its row is still locked.
                 let is_replaceable =
-                    |op: &&RowOp| op.or_skip && op.origin.is_some() || op.table == APP_EVENTS;
+                    |op: &&RowOp| op.or_skip && op.origin.is_some() || EventKey::placeholder_of(op).is_some();
                 let holds: usize =
                     begin.tx.ops.iter().filter(is_replaceable).map(|op| op.key.len() + 10).sum();
                 transaction_bytes(&begin.tx) + holds + observed.bytes() + 64 + 4 * participants

@@ -23,10 +23,13 @@ const DOUBLING_RUNS: u64 = 8;
 impl LsmShared {
     /// Whether flushes or compactions are so far behind that writes must wait.
     pub(super) fn is_behind(&self) -> bool {
+        self.is_buffer_full() || SLOWDOWN_RUNS <= self.l0_runs.load(Ordering::Relaxed)
+    }
+
+    fn is_buffer_full(&self) -> bool {
         // Compare against the full buffer size. Under memory pressure, the write buffer shrinks and
         // is flushed sooner, but the write stall threshold is unchanged.
         self.core.write_buffer_full() <= self.core.unflushed()
-            || SLOWDOWN_RUNS <= self.l0_runs.load(Ordering::Relaxed)
     }
 
     /// The next wait interval of a write that has no room, or `None` if it has waited long enough.
@@ -34,7 +37,7 @@ impl LsmShared {
     /// A full buffer stops writes, because memory is limited and a flush is short. A compaction
     /// backlog only slows them down, because a merge can take much longer than a request's timeout.
     fn next_wait(&self, waited: Duration) -> Option<Duration> {
-        if self.core.write_buffer_full() <= self.core.unflushed() {
+        if self.is_buffer_full() {
             return Some(ROUND);
         }
         let excess = self.l0_runs.load(Ordering::Relaxed).saturating_sub(SLOWDOWN_RUNS);

@@ -127,6 +127,16 @@ impl WriteBatch {
         self.entries[keyspace.slot()].iter().any(|(key, _)| key.first() == Some(&first))
     }
 
+    /// The keys and values that the batch stores in [`Keyspace::Past`].
+    pub(crate) fn past_entries(&self) -> impl Iterator<Item = (&[u8], ValuePrefix<'_>)> {
+        let mut blobs = self.blobs.iter().peekable();
+        let entries = self.entries[Keyspace::Past.slot()].iter().enumerate();
+        entries.filter_map(move |(position, (key, value))| match blobs.next_if(|it| it.0 == position) {
+            Some((_, blob)) => Some((&key[..], blob.prefix())),
+            None => Some((&key[..], ValuePrefix::whole(value.as_ref()?))),
+        })
+    }
+
     /// The entries of one keyspace, in the order they were added.
     pub(crate) fn take(&mut self, keyspace: Keyspace) -> Vec<(Bytes, Option<Bytes>)> {
         std::mem::take(&mut self.entries[keyspace.slot()])

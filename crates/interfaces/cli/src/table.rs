@@ -375,6 +375,7 @@ mod tests {
         assert!(text.starts_with("t: freed 5"), "{text}");
         assert!(text.contains("can be freed after 1970-01-02T00:00:00Z\n0x1: no room\n"), "{text}");
         assert!(outcome(body(0, Some(1), None, None)).contains("forever"));
+        assert!(outcome(body(0, Some(1), Some(1), None)).contains("temporarily"));
         assert!(outcome(body(0, None, Some(1), None)).contains("temporarily"));
         assert!(outcome(body(0, None, None, None)).contains("unknown"));
     }

@@ -227,32 +227,16 @@ impl Rows {
             batch.push(Keyspace::Tx, key, value);
         }
         let (mut prefix, mut growth) = (Vec::new(), 0);
-        // Kept apart from `garbage`, which merges nearby timestamps.
-        let mut truncated = Additions::default();
         for row in rows {
             let (table, row_key) = codec::split_head_key(&row.key).unwrap_or((TableId(0), &[]));
-            let state = self.table_state(table);
-            let emptied_after = |time| state.as_ref()?.emptied_after(time);
             if !row.past.is_empty() {
                 codec::past_prefix(table, row_key, &mut prefix);
                 for (time, version) in row.past {
                     let key = codec::put_past_key(&prefix, time, &mut out);
-                    // A truncation may have deleted the version before it was overwritten.
-                    let deleted_at = emptied_after(time).unwrap_or(TxClock::MAX);
-                    let mut count = |value: ValuePrefix<'_>| match Superseded::of(Keyspace::Past, &key, value)
-                    {
-                        Some(new) if deleted_at < new.at => {
-                            truncated.add(Superseded { at: deleted_at, ..new })
-                        }
-                        Some(new) => garbage.add(new),
-                        None => {}
-                    };
                     if let Some((_, mut blob)) = row.blob.clone().filter(|(stored, _)| *stored == time) {
                         blob.prefix_mut().copy_from_slice(&version[..VALUE_PREFIX_BYTES]);
-                        count(blob.prefix());
                         batch.push_blob(key, blob);
                     } else {
-                        count(ValuePrefix::whole(&version));
                         batch.push(Keyspace::Past, key, version);
                     }
                 }
@@ -264,6 +248,7 @@ impl Rows {
                     version = whole;
                 }
                 if !table.is_reserved() {
+                    let emptied_after = |time| self.table_state(table)?.emptied_after(time);
                     growth += i64::from(codec::decode_stamp(&version).is_ok_and(|(_, live)| live));
                     growth -= i64::from(row.live_since.is_some_and(|time| emptied_after(time).is_none()));
                 }
@@ -301,6 +286,10 @@ impl Rows {
         if concerns_tables {
             self.put_table_states(&events, changes.position, &mut batch, &mut garbage);
         }
+        // This follows the table events, which may have deleted versions that the batch overwrites.
+        for (key, value) in batch.past_entries() {
+            garbage.add_entry(Keyspace::Past, key, value, &self.meta_read().horizons);
+        }
         for raise in &raises {
             meta::put_horizon(&mut batch, *raise);
         }
@@ -327,7 +316,6 @@ impl Rows {
         if ends {
             inner.ends.store(true, Ordering::Release);
         }
-        garbage.append(truncated);
         lock(&inner.garbage).add(garbage);
         let needs_count = !events.is_empty() || changes.ownership.is_some();
 
@@ -353,7 +341,7 @@ impl Rows {
     }
 
     /// Adds raw entries to the batch, skipping heads and transaction records that are superseded by
-    /// stored entries.
+    /// stored entries. The caller counts the garbage in `Past`.
     fn put_raw(
         &self,
         raw: &[RawEntry],
@@ -388,7 +376,6 @@ impl Rows {
                             codec::past_prefix(table, row, &mut prefix);
                             let superseded = codec::put_past_key(&prefix, before, &mut out);
                             let version = codec::restamp(&here, now, &mut out);
-                            garbage.add_entry(Keyspace::Past, &superseded, &version);
                             batch.push(Keyspace::Past, superseded, version);
                         }
                         is_newer
@@ -416,7 +403,9 @@ impl Rows {
                 if let (Keyspace::Head, Some((table, _))) = (keyspace, codec::split_head_key(key)) {
                     self.note_table(table);
                 }
-                garbage.add_entry(*keyspace, key, value);
+                if *keyspace != Keyspace::Past {
+                    garbage.add_entry(*keyspace, key, ValuePrefix::whole(value), &self.meta_read().horizons);
+                }
                 batch.push(*keyspace, key.clone(), value.clone());
             }
         }

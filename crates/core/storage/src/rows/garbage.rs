@@ -32,13 +32,34 @@ pub(super) struct Superseded {
     /// The horizon at which the bytes become garbage.
     pub(super) at: TxClock,
     pub(super) bytes: u64,
+    /// The timestamp of the next truncation of the table, or zero if none is known.
+    truncated_at: TxClock,
 }
 
 impl Superseded {
-    /// The size of an entry that will be freed when the horizon advances. `None` for a row's newest
-    /// version (unless it is a tombstone) and for undecodable entries, which compactions never
-    /// drop.
-    pub(super) fn of(keyspace: Keyspace, key: &[u8], value: ValuePrefix<'_>) -> Option<Superseded> {
+    fn new(keyspace: Keyspace, table: TableId, at: TxClock, bytes: u64) -> Superseded {
+        Superseded { keyspace, table, at, bytes, truncated_at: TxClock::ZERO }
+    }
+
+    /// Accounts for versions that a truncation deletes.
+    pub(super) fn truncation(keyspace: Keyspace, table: TableId, at: TxClock, bytes: u64) -> Superseded {
+        Superseded { keyspace, table, at, bytes, truncated_at: at }
+    }
+
+    /// The size of an entry that will be freed when the horizon advances. `None` for a row's
+    /// current value and for undecodable entries, which compactions never drop.
+    fn of(keyspace: Keyspace, key: &[u8], value: ValuePrefix<'_>, horizons: &Horizons) -> Option<Superseded> {
+        let own = Superseded::ignoring_truncations(keyspace, key, value);
+        match horizons.emptied(keyspace, key, value.bytes) {
+            Some((table, time)) if keyspace != Keyspace::Tx => {
+                let truncated = Superseded::truncation(keyspace, table, time, (key.len() + value.len) as u64);
+                Some(Superseded { at: own.map_or(time, |it| it.at.min(time)), ..truncated })
+            }
+            _ => own,
+        }
+    }
+
+    fn ignoring_truncations(keyspace: Keyspace, key: &[u8], value: ValuePrefix<'_>) -> Option<Superseded> {
         let (bytes, value) = ((key.len() + value.len) as u64, value.bytes);
         let (table, at) = match keyspace {
             Keyspace::Head => {
@@ -49,18 +70,18 @@ impl Superseded {
             Keyspace::Tx => (TableId(0), super::codec::made_at(key, value)?),
             Keyspace::Meta => return None,
         };
-        Some(Superseded { keyspace, table, at, bytes })
+        Some(Superseded::new(keyspace, table, at, bytes))
     }
 
     /// Accounts for blobs that nothing refers to, which can be freed at once.
     pub(super) fn blobs(table: TableId, bytes: u64) -> Superseded {
-        Superseded { keyspace: Keyspace::Head, table, at: TxClock::ZERO, bytes }
+        Superseded::new(Keyspace::Head, table, TxClock::ZERO, bytes)
     }
 
     /// Accounts for a transaction record or an origin index entry.
     pub(super) fn outcome(key: &[u8], value: &[u8], decided_at: TxClock) -> Superseded {
         let bytes = (key.len() + value.len()) as u64;
-        Superseded { keyspace: Keyspace::Tx, table: TableId(0), at: decided_at, bytes }
+        Superseded::new(Keyspace::Tx, TableId(0), decided_at, bytes)
     }
 
     /// The garbage created by a new head: the number of bytes by which the value shrank, plus the
@@ -71,7 +92,7 @@ impl Superseded {
         let deletes = decode_stamp(now).is_ok_and(|(_, live)| !live);
         let entry = if deletes { key.len() + now.len() } else { 0 };
         let bytes = (before.saturating_sub(now.len()) + entry) as u64;
-        Superseded { keyspace: Keyspace::Head, table, at, bytes }
+        Superseded::new(Keyspace::Head, table, at, bytes)
     }
 }
 
@@ -81,22 +102,26 @@ pub(super) struct Additions(Vec<Superseded>);
 
 impl Additions {
     /// Accounts for a stored entry.
-    pub(super) fn add_entry(&mut self, keyspace: Keyspace, key: &[u8], value: &[u8]) {
-        if let Some(new) = Superseded::of(keyspace, key, ValuePrefix::whole(value)) {
+    pub(super) fn add_entry(
+        &mut self,
+        keyspace: Keyspace,
+        key: &[u8],
+        value: ValuePrefix<'_>,
+        horizons: &Horizons,
+    ) {
+        if let Some(new) = Superseded::of(keyspace, key, value, horizons) {
             self.add(new);
         }
-    }
-
-    /// Appends other totals without merging them.
-    pub(super) fn append(&mut self, other: Additions) {
-        self.0.extend(other.0);
     }
 
     /// Most batches touch few tables, so a short backward search finds the matching total.
     pub(super) fn add(&mut self, new: Superseded) {
         const LOOK_BACK: usize = 4;
         let joins = |it: &&mut Superseded| {
-            it.keyspace == new.keyspace && it.table == new.table && span(it.at) == span(new.at)
+            it.keyspace == new.keyspace
+                && it.table == new.table
+                && span(it.at) == span(new.at)
+                && it.truncated_at == new.truncated_at
         };
         match self.0.iter_mut().rev().take(LOOK_BACK).find(joins) {
             Some(sum) => {
@@ -119,6 +144,8 @@ struct Ledger {
     spans: Vec<Span>,
     /// A timestamp that new spans do not cross; see [`Garbage::split_at`].
     boundary: TxClock,
+    /// The spans up to this timestamp may include bytes that a truncation frees earlier.
+    uncertain_until: TxClock,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -129,6 +156,16 @@ struct Span {
 }
 
 impl Ledger {
+    fn count(&mut self, new: Superseded) {
+        self.boundary = self.boundary.max(new.truncated_at);
+        self.add(new.at, new.bytes);
+    }
+
+    /// The latest timestamp in the ledger.
+    fn latest(&self) -> TxClock {
+        self.spans.last().map_or(TxClock::ZERO, |last| last.until)
+    }
+
     fn add(&mut self, at: TxClock, bytes: u64) {
         let boundary = self.boundary;
         let span = |time| (span(time), boundary < time);
@@ -185,7 +222,8 @@ pub struct TableHistory {
     /// The uncompressed size, in bytes, of the data that the next reclaim will free.
     pub freed: u64,
     /// Bytes that are deleted or replaced, but can still be read. The size is unknown from a
-    /// restart until the next reclaim, and while the rows of an emptied table are readable.
+    /// restart until the next reclaim, and while the rows of an emptied table are readable. It may
+    /// also be unknown after a table that was once emptied has moved to another cohort.
     pub kept: Option<u64>,
     /// The latest known timestamp at which readable data was deleted or replaced.
     pub kept_until: TxClock,
@@ -220,9 +258,9 @@ impl Garbage {
     }
 
     pub(super) fn add(&mut self, Additions(new): Additions) {
-        for Superseded { keyspace, table, at, bytes } in new {
-            self.latest = self.latest.max(at);
-            self.ledgers.entry((keyspace, table)).or_default().add(at, bytes);
+        for it in new {
+            self.latest = self.latest.max(it.at);
+            self.ledgers.entry((it.keyspace, it.table)).or_default().count(it);
         }
     }
 
@@ -230,7 +268,11 @@ impl Garbage {
     /// would otherwise apply to both.
     pub(super) fn split_at(&mut self, table: TableId, time: TxClock) {
         for keyspace in [Keyspace::Past, Keyspace::Head] {
-            self.ledgers.entry((keyspace, table)).or_default().boundary = time;
+            // A moved slice receives its rows first, so later garbage may have been counted.
+            let latest = self.ledgers_of(keyspace, table).map(Ledger::latest).max();
+            let ledger = self.ledgers.entry((keyspace, table)).or_default();
+            ledger.boundary = time;
+            ledger.uncertain_until = latest.unwrap_or_default();
         }
     }
 
@@ -261,12 +303,14 @@ impl Garbage {
                 let freed = ledger.bytes(|at| horizons.frees(keyspace, table, at));
                 let kept = ledger.bytes(|_| true) - freed;
                 sum.freed += freed;
+                if keyspace == Keyspace::Past && horizons.of(table) < ledger.uncertain_until {
+                    sum.kept = None;
+                }
                 // Count only `Past`, to avoid double counting: until the next reclaim, overwritten
                 // `Head` entries hold copies of the same values.
                 if keyspace == Keyspace::Past && kept != 0 {
                     sum.kept = sum.kept.map(|sum| sum + kept);
-                    sum.kept_until =
-                        sum.kept_until.max(ledger.spans.last().map_or(TxClock::ZERO, |last| last.until));
+                    sum.kept_until = sum.kept_until.max(ledger.latest());
                 }
             }
         }
@@ -297,10 +341,11 @@ impl Garbage {
         let before = std::mem::take(&mut self.before_recount);
         let ledgers = if done { recount.kept } else { before };
         for (key, ledger) in ledgers {
-            self.latest = self.latest.max(ledger.spans.last().map_or(TxClock::ZERO, |last| last.until));
+            self.latest = self.latest.max(ledger.latest());
             let joined = self.ledgers.entry(key).or_default();
             let newer = std::mem::replace(joined, ledger);
             joined.boundary = joined.boundary.max(newer.boundary);
+            joined.uncertain_until = joined.uncertain_until.max(newer.uncertain_until);
             newer.spans.iter().for_each(|span| joined.add(span.until, span.bytes));
         }
     }
@@ -320,20 +365,17 @@ pub(super) struct Recount {
 impl Recount {
     /// Counts an entry that the compaction keeps.
     pub(super) fn keep(&mut self, key: &[u8], value: ValuePrefix<'_>, horizons: &Horizons) {
-        if let Some(mut kept) = self.keyspace.and_then(|keyspace| Superseded::of(keyspace, key, value)) {
+        if let Some(mut kept) =
+            self.keyspace.and_then(|keyspace| Superseded::of(keyspace, key, value, horizons))
+        {
             // A tombstone that has outlived its table's history is waiting for other cells. If it
             // still counted as reclaimable, the reclaim would be repeated indefinitely.
             if kept.keyspace == Keyspace::Head && horizons.frees(kept.keyspace, kept.table, kept.at) {
                 kept.table = REPLICATED_TOMBSTONES;
             }
-            self.add(kept);
-        }
-    }
-
-    /// Counts garbage that the compaction keeps.
-    pub(super) fn add(&mut self, kept: Superseded) {
-        if kept.at <= self.until {
-            self.kept.entry((kept.keyspace, kept.table)).or_default().add(kept.at, kept.bytes);
+            if kept.at <= self.until {
+                self.kept.entry((kept.keyspace, kept.table)).or_default().count(kept);
+            }
         }
     }
 }
@@ -356,7 +398,7 @@ mod tests {
         let mut counts = Garbage::new(true);
         for (at, bytes) in garbage {
             let mut new = Additions::default();
-            new.add(Superseded { keyspace: Keyspace::Past, table: T, at: seconds(*at), bytes: *bytes });
+            new.add(Superseded::new(Keyspace::Past, T, seconds(*at), *bytes));
             counts.add(new);
         }
         counts
@@ -427,7 +469,7 @@ mod tests {
             let mut counts = counted(&[(100, 7), (200, 20)]);
             let mut recount = counts.begin(Keyspace::Past);
             let mut meanwhile = Additions::default();
-            meanwhile.add(Superseded { keyspace: Keyspace::Past, table: T, at: seconds(300), bytes: 5 });
+            meanwhile.add(Superseded::new(Keyspace::Past, T, seconds(300), 5));
             counts.add(meanwhile);
             assert_eq!(counts.of_tables(&[T], &up_to(0)).kept, Some(32), "during the recount");
             for (key, value) in [200, 300].map(past_entry) {

@@ -4,7 +4,7 @@
 use super::codec::{
     decode_stamp, decode_time, has_origin, made_at, split_end_key, split_head_key, split_past_key,
 };
-use super::garbage::{Recount, Superseded, lock};
+use super::garbage::{Recount, lock};
 use crate::engine::{DropFilter, FilterUse, Keyspace};
 use skein_model::system_tables::REPLICATED_TOMBSTONES;
 use skein_model::{TableId, TableState, TxClock};
@@ -193,13 +193,7 @@ impl Retention {
         Arc::new(move |key, value| {
             let drops = horizons.has_passed(keyspace, key, value.bytes);
             if let (false, Some((_, recount))) = (drops, &recount) {
-                match horizons.emptied(keyspace, key, value.bytes).filter(|_| keyspace == Keyspace::Head) {
-                    Some((table, at)) => {
-                        let bytes = (key.len() + value.len) as u64;
-                        lock(recount).add(Superseded { keyspace, table, at, bytes });
-                    }
-                    None => lock(recount).keep(key, value, &horizons),
-                }
+                lock(recount).keep(key, value, &horizons);
             }
             drops
         })

@@ -76,11 +76,7 @@ impl Rows {
                 if removes_rows && state.emptied_by(TxClock::MAX) < *time {
                     let least = if table == marker.table { SMALL_TABLE_BYTES } else { 0 };
                     let bytes = self.bytes_of_heads(table).max(least);
-                    if bytes != 0 {
-                        garbage.add(Superseded { keyspace: Keyspace::Head, table, at: *time, bytes });
-                    }
-                }
-                if removes_rows {
+                    garbage.add(Superseded::truncation(Keyspace::Head, table, *time, bytes));
                     lock(&self.inner.garbage).split_at(table, *time);
                 }
                 state.mark(marker, *time);

@@ -5,7 +5,7 @@ use std::ops::Range;
 
 /// Applies an entire extract to `to`, starting at `position`. Calls `between` before reading each
 /// chunk, and returns the next position.
-fn carry(
+pub(super) fn carry(
     from: &Rows,
     to: &Rows,
     extract: &Extract,

@@ -80,6 +80,48 @@ fn purged_history_stays_reclaimable_if_rows_are_overwritten_at_once() {
 }
 
 #[test]
+fn history_excludes_truncated_versions_however_they_were_counted() {
+    let (marker, value) = (Marker::new(TABLES[1], TableEvent::Emptied, Slice::ALL).key(), value(1));
+    // Index 3 truncates the table, and each of the others overwrites the same row.
+    let version = |index: &usize| {
+        let put = Write { table: TABLES[1], key: KEYS[0], value: Some(&value), info: VersionInfo::default() };
+        (
+            time_of(*index),
+            if *index == 3 { Write { table: MARKERS, key: &marker, value: None, ..put } } else { put },
+        )
+    };
+    let store = |batches: &[&[usize]]| {
+        let rows = in_memory();
+        for (batch, position) in batches.iter().zip(1..) {
+            let versions = batch.iter().map(version).collect();
+            rows.apply(Changes { versions, ..Changes::at(position, Bytes::new()) }).unwrap();
+        }
+        rows
+    };
+    let kept = |rows: &Rows| {
+        rows.apply(Changes { horizons: vec![(None, time_of(3))], ..Changes::at(100, Bytes::new()) }).unwrap();
+        rows.history(TABLES[1]).kept
+    };
+    let expected = kept(&store(&[&[4], &[5]]));
+    assert!(Some(0) < expected);
+    assert_eq!(kept(&store(&[&[1, 2, 3, 4, 5]])), expected, "one batch");
+
+    let source = store(&[&[1], &[2], &[3], &[4], &[5]]);
+    let (imported, truncated_late) = (store(&[&[3]]), store(&[]));
+    for target in [&imported, &truncated_late] {
+        let all = Extract { slice: Slice::ALL, of: Slice::ALL, since: TxClock::ZERO };
+        extract::carry(&source, target, &all, 1 << 20, 2, || {});
+    }
+    reclaim(&source);
+    assert_eq!(kept(&source), expected, "recounted");
+    assert_eq!(kept(&imported), expected, "imported");
+    event(&truncated_late, 50, TableEvent::Emptied, time_of(3));
+    assert_eq!(kept(&truncated_late), None);
+    reclaim(&truncated_late);
+    assert_eq!(truncated_late.history(TABLES[1]).kept, expected);
+}
+
+#[test]
 fn a_purge_deletes_the_files_of_old_rows_and_no_others() {
     let dir = tempfile::tempdir().unwrap();
     let rows = on_disk(dir.path());

@@ -149,8 +149,8 @@ async fn transfer(cell: &Cell, from: &str, to: &str) -> Result<bool, RequestErro
 }
 
 /// Transfers units between all accounts through the given peers, concurrently with `meanwhile`, and
-/// checks that scans always return the same total.
-async fn bank(peers: &mut Peers, through: &[u64], meanwhile: impl AsyncFnOnce(&mut Peers)) -> (u64, u64) {
+/// checks that scans always return the same total. At least one transfer and one scan must succeed.
+async fn bank(peers: &mut Peers, through: &[u64], meanwhile: impl AsyncFnOnce(&mut Peers)) {
     let over = Arc::new(AtomicBool::new(false));
     let (done, scanned) = (Arc::new(AtomicU64::new(0)), Arc::new(AtomicU64::new(0)));
     let mut tasks = Vec::new();
@@ -188,17 +188,19 @@ async fn bank(peers: &mut Peers, through: &[u64], meanwhile: impl AsyncFnOnce(&m
         }
     }));
     meanwhile(peers).await;
+    peers
+        .until("a transfer and a scan", |_| [&done, &scanned].iter().all(|it| 0 < it.load(Ordering::Relaxed)))
+        .await;
     over.store(true, Ordering::Relaxed);
     for task in tasks {
         task.await.unwrap();
     }
-    (done.load(Ordering::Relaxed), scanned.load(Ordering::Relaxed))
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn transfers_over_cohorts_keep_the_total_in_every_scan_and_all_of_them_get_on() {
     let mut peers = four_cohorts().await;
-    let (done, scanned) = bank(&mut peers, &[1, 2, 3], async |peers| {
+    bank(&mut peers, &[1, 2, 3], async |peers| {
         let until = Instant::now() + Duration::from_secs(60);
         // Waits until some transfers are done, however slow the machine is.
         let start = read(peers.cell(1), &key(0)).await.unwrap();
@@ -210,7 +212,6 @@ async fn transfers_over_cohorts_keep_the_total_in_every_scan_and_all_of_them_get
         }
     })
     .await;
-    assert!(0 < done && 0 < scanned, "{done} transfers, {scanned} scans");
     assert_eq!(total(peers.cell(3)).await.unwrap(), TOTAL);
     peers.stop().await;
 }
@@ -232,9 +233,7 @@ async fn transfers_go_on_when_a_peer_that_runs_some_of_them_and_leads_cohorts_is
     }
     assert_eq!(total(peers.cell(1)).await.unwrap(), TOTAL);
     peers.start(3).await;
-    let (done, _) =
-        bank(&mut peers, &[1, 3], async |_| tokio::time::sleep(Duration::from_secs(2)).await).await;
-    assert!(0 < done);
+    bank(&mut peers, &[1, 3], async |_| tokio::time::sleep(Duration::from_secs(2)).await).await;
     assert_eq!(total(peers.cell(3)).await.unwrap(), TOTAL);
     peers.stop().await;
 }

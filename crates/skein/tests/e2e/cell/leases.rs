@@ -66,6 +66,7 @@ fn no_lease_has_two_holders_and_none_ends_late() {
     };
     // An outage lasts from a kill until every cohort has a leader again.
     let mut outages = Vec::new();
+    let has_killed = &AtomicBool::new(false);
     scope(|scope| {
         let _stop = Stop(&is_over);
         scope.spawn(|| {
@@ -90,7 +91,7 @@ fn no_lease_has_two_holders_and_none_ends_late() {
                     assert!(wall() < began + 180 * SECOND, "these leases do not end: {held:?}");
                     held.retain(|lease, (sent, token)| {
                         let end = *sent + ttl(*lease) * SECOND;
-                        let Some((_, next)) =
+                        let Some((sent_next, next)) =
                             (end < wall() + 2 * SECOND).then(|| take(*lease, wall())).flatten()
                         else {
                             return true;
@@ -100,7 +101,9 @@ fn no_lease_has_two_holders_and_none_ends_late() {
                             "lease {lease} ends at {end}, and was taken at {}",
                             wall()
                         );
-                        false
+                        // On a slow machine, the leases must stay contested until the first kill.
+                        (*sent, *token) = (sent_next, next);
+                        !has_killed.load(Ordering::Relaxed)
                     });
                     sleep(Duration::from_millis(200));
                 }
@@ -115,6 +118,7 @@ fn no_lease_has_two_holders_and_none_ends_late() {
             let (victim, killed) = (round / 3 % 3, wall());
             let Peer { host, server } = peers.remove(victim);
             server.kill();
+            has_killed.store(true, Ordering::Relaxed);
             send("GET", "/table/0x1?count", &[]);
             outages.push(killed..wall());
             peers.insert(victim, ground.start(host, peers.first()));

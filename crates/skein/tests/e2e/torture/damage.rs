@@ -333,8 +333,9 @@ fn damage_anywhere_is_told_or_harmless_and_never_a_wrong_response() {
     for case in 0..asked.unwrap_or(CASES) {
         let (ending, original) = &originals[case as usize % 2];
         let files = original.files();
-        // Go through all files in turn, in a different order each time.
-        let file = &files[((case / 2) * 7 + case / 2 / files.len() as u64) as usize % files.len()];
+        // Go through all files in turn, in a different order each time. The stride is a prime
+        // larger than the number of files.
+        let file = &files[((case / 2) * 97 + case / 2 / files.len() as u64) as usize % files.len()];
         let scratch = tempfile::tempdir().unwrap();
         original.copy_to(scratch.path());
         let damage = Damage::draw(&fs::read(scratch.path().join(file)).unwrap(), &mut rng);

@@ -5,6 +5,7 @@ use crate::faults::machine::{Machine, after_millis, id, json, on_runtime, op, pu
 use crate::faults::survive::{assert_survived, check};
 use skein_cohort::{Cohort, Outcome, RequestError};
 use skein_model::WriteOp;
+use skein_storage::engine::Engine;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -173,7 +174,12 @@ fn a_checkpoint_that_finds_no_space_stops_nothing() {
         let cohort = machine.start().await;
         for number in 0..20 {
             journal.write(&cohort, put(number, "k", "v"), soon()).await.unwrap();
-            tokio::time::sleep(Duration::from_millis(2)).await;
+        }
+        // A background checkpoint can succeed only after another one has met the fault.
+        let deadline = soon();
+        while machine.engine.durable_position() == 0 {
+            assert!(Instant::now() < deadline, "the checkpoint was not retried");
+            tokio::time::sleep(Duration::from_millis(20)).await;
         }
         machine.engine.fail_next_checkpoint(skein_storage::engine::Fault::Full);
         assert!(is_full(&cohort.checkpoint().await));

@@ -46,6 +46,11 @@ impl PeerKeys {
         self.revoked.contains(&host)
     }
 
+    /// Whether the host has ever been forgotten. It may have rejoined since.
+    pub fn was_forgotten(&self, host: HostId) -> bool {
+        self.forgotten.contains(&host)
+    }
+
     /// All revoked host IDs and all barred keys.
     pub fn revocations(&self) -> (&BTreeSet<HostId>, &BTreeSet<PeerKey>) {
         (&self.revoked, &self.barred)

@@ -203,9 +203,15 @@ fn faults(look: &HealthInputs) -> Faults {
         fault(AlertKind::HostMissing, host.to_string(), detail.to_owned());
     }
     for (host, (addr, why)) in look.unanswered.iter().filter(|it| !state.peer_keys.is_revoked(*it.0)) {
-        // Avoid a duplicate alert: an unreachable member is already reported separately.
-        if !(look.unreachable.contains_key(host) && state.members.contains_key(host)) {
-            let detail = format!("does not respond at {addr}, which was set with --hail: {why}");
+        // An unreachable member has its own alert. A forgotten host needs none, although the other
+        // peers keep the address that their tickets listed.
+        let is_explained = match state.members.contains_key(host) {
+            true => look.unreachable.contains_key(host),
+            false => state.peer_keys.was_forgotten(*host),
+        };
+        if !is_explained {
+            let detail =
+                format!("does not respond at {addr}, which was set with --hail or by a ticket: {why}");
             fault(AlertKind::HailUnanswered, host.to_string(), detail);
         }
     }

@@ -1,6 +1,6 @@
 //! Tests of alerts for dead peers, lost majorities and unreachable addresses.
 
-use crate::support::peers::{CELL, FIRST, Ground, Peer, SECOND, THIRD};
+use crate::support::peers::{CELL, FIRST, Ground, Peer, SECOND, THIRD, replicate, start_all};
 use crate::support::start::{Process, own_loopback};
 use crate::support::wire::ask;
 use crate::support::{Server, noise, run, said, skein, within};
@@ -17,6 +17,15 @@ fn ready(server: &Server) -> (u16, String) {
 fn checked(server: &Server) -> (i32, String) {
     let output = run(&["status", "--check", "--url", &server.admin_url()]);
     (output.status.code().unwrap(), said(&output))
+}
+
+/// Waits until `observer` knows that the host has joined the cell.
+fn wait_for_member(observer: &Peer, host: &str) {
+    within(|| {
+        let status = observer.status();
+        let peers = status["peers"].as_array()?;
+        peers.iter().any(|peer| peer["host"] == host && peer["store"].is_string()).then_some(())
+    });
 }
 
 fn signal(peer: &Peer, signal: rustix::process::Signal) {
@@ -178,6 +187,29 @@ fn a_hailed_address_is_reported_until_it_responds() {
 }
 
 #[test]
+fn the_address_of_a_forgotten_or_revoked_host_raises_no_alert() {
+    let ground = Ground::new();
+    let mut peers = start_all(&[FIRST, SECOND], |host, seed| ground.start(host, seed));
+    replicate(&peers[..1], 1);
+    wait_for_member(&peers[0], SECOND);
+    peers.pop().unwrap().server.kill();
+    within(|| {
+        run(&["forget", SECOND, "--yes", "--url", &peers[0].server.admin_url()])
+            .status
+            .success()
+            .then_some(())
+    });
+    peers.pop().unwrap().server.stop();
+
+    // The third host stands for a ticket that was never used.
+    let [second, third] = [SECOND, THIRD].map(|host| format!("--hail={host}={}:6278", own_loopback()));
+    let first = ground.start_with(FIRST, None, &[&second, &third]);
+    first.server.raises("hail-unanswered");
+    first.command(&["forget", THIRD, "--revoke", "--yes"]);
+    first.server.clears("hail-unanswered");
+}
+
+#[test]
 fn duplicates_keep_an_index_stuck_until_one_is_deleted() {
     let ground = Ground::new();
     let peer = ground.start_with(FIRST, None, &["--solo"]);
@@ -222,11 +254,7 @@ fn an_unknown_host_cannot_be_forgotten_and_nothing_is_claimed_before_it_is_done(
     let first = ground.start(FIRST, None);
     let second = ground.start(SECOND, Some(&first));
     first.command(&["atlas", "apply", "--hosts", FIRST, "--yes"]);
-    within(|| {
-        let status = first.status();
-        let peers = status["peers"].as_array()?;
-        peers.iter().any(|peer| peer["host"] == SECOND && peer["store"].is_string()).then_some(())
-    });
+    wait_for_member(&first, SECOND);
     let url = first.server.admin_url();
     let unknown = run(&["forget", "0xBAD", "--yes", "--url", &url]);
     assert_eq!(unknown.status.code(), Some(1), "{}", said(&unknown));

@@ -193,9 +193,13 @@ fn into_directory(repository: &RepositoryArgs, choices: Choices<'_>, dir: &Path)
     if let Some(saved) = snapshot.settings_outdated_since
         && !choices.without.contains(&CellPart::Users)
     {
+        let cause = match &snapshot.other_release {
+            Some(error) => format!("cannot be read ({error})"),
+            None => "are damaged".to_owned(),
+        };
         output::err(format_args!(
-            "warning: the backups after {} are damaged or need a later release. Changes to users since \
-             then are undone, so revoked tokens will be valid again; check `skein user list`",
+            "warning: the backups after {} {cause}. Changes to users since then are undone, so revoked \
+             tokens will be valid again; check `skein user list`",
             moment(saved)
         ));
     }

@@ -36,6 +36,8 @@ pub struct Snapshot {
     pub settings: Settings,
     /// The timestamp of `settings`, if the later backups are damaged or need another release.
     pub settings_outdated_since: Option<TxClock>,
+    /// The error that names the required release, if later backups need another one.
+    pub other_release: Option<BackupError>,
 }
 
 impl Repository {
@@ -54,10 +56,18 @@ impl Repository {
             }
         })?;
         let chain = self.sound_chain(&timeline, covering).await?;
-        let (readable, _) = self.readable(&timeline).await?;
+        let (readable, other_release) = self.readable(&timeline).await?;
         let (saved, settings) = self.newest_settings(&readable, &chain[0]).await?;
         let settings_outdated_since = (saved < newest).then_some(saved);
-        Ok(Snapshot { repository: self.clone(), chain, at, newest, settings, settings_outdated_since })
+        Ok(Snapshot {
+            repository: self.clone(),
+            chain,
+            at,
+            newest,
+            settings,
+            settings_outdated_since,
+            other_release,
+        })
     }
 
     /// The timestamp and settings of the newest readable backup at or after `from`.

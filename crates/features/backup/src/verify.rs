@@ -184,6 +184,7 @@ impl Repository {
             newest: id.until,
             settings: full.cut.settings.clone(),
             settings_outdated_since: None,
+            other_release: None,
         };
         let tables: BTreeSet<_> = snapshot.tables().into_iter().collect();
         for saved in full.tables.iter().filter(|saved| tables.contains(&saved.id)) {

@@ -83,6 +83,7 @@ fn the_old_release_reads_directories_and_backups_until_the_upgrade_is_finalised(
     }
     peer.server.kill();
 
+    let at = old_backups.split_whitespace().last().unwrap();
     let before = [FIRST, "backups"].map(|name| listing(&ground.path(name)));
     let refused = try_start(&["--solo", "--init", "--cell", CELL], &ground.dir(FIRST)).err().unwrap();
     assert_eq!(refused.status.code(), Some(7));
@@ -90,6 +91,7 @@ fn the_old_release_reads_directories_and_backups_until_the_upgrade_is_finalised(
         refused.said,
         said(&run(&["doctor", &path(FIRST)])),
         said(&run(&["restore", &path("backups"), &path("rejected")])),
+        said(&run(&["restore", &path("backups"), &path("earlier"), "--at", at])),
         said(&run(&["backup", "verify", &path("backups")])),
     ] {
         let cause = format!("was written by Skein {NEW}.0, and this is Skein {OLD}.");
@@ -105,7 +107,6 @@ fn the_old_release_reads_directories_and_backups_until_the_upgrade_is_finalised(
         .unwrap()
         .flat_map(|it| it.unwrap().path().join("backups").read_dir());
     std::fs::write(manifests.flatten().map(|it| it.unwrap().path()).max().unwrap(), "noise").unwrap();
-    let at = old_backups.split_whitespace().last().unwrap();
     let restored = run(&["restore", &path("backups"), &path("rolled-back"), "--at", at]);
     assert!(restored.status.success(), "{}", said(&restored));
     assert_eq!(

@@ -115,7 +115,7 @@ fn describe(command: &Command, before: &CatalogState) -> Option<(AuditSubject, S
         }
         Command::Apps(change) => about(AuditSubject::Access, crate::content::apps::describe(change)?),
         Command::RequireVersion(version) => {
-            about(AuditSubject::Members, format!("finalised the upgrade to {version}"))
+            about(AuditSubject::Members, format!("requested finalisation of the upgrade to {version}"))
         }
         Command::Join { .. }
         | Command::ActivateVersion { .. }

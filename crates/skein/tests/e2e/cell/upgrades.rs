@@ -46,7 +46,9 @@ fn an_upgrade_is_finalised_only_when_every_peer_runs_the_new_release() {
             format!("the cell version is already {NEW}, and no peer runs a newer release; nothing changed\n")
         )
     );
-    assert!(peers[0].command(&["audit"]).contains(&format!("finalised the upgrade to {NEW}")));
+    assert!(
+        peers[0].command(&["audit"]).contains(&format!("requested finalisation of the upgrade to {NEW}"))
+    );
 
     let late = ground.start("0x4", peers.first());
     within(|| late.server.complaints().contains(&format!("requires Skein {NEW} or later")).then_some(()));

@@ -87,8 +87,8 @@ pub struct TableLine {
     pub oldest: u64,
     /// The estimated size of the table's rows and their history on this peer's disk, in bytes.
     pub disk_bytes: u64,
-    /// The estimated uncompressed size of the overwritten and deleted values that are still
-    /// readable on this peer. `None` if it is unknown.
+    /// The estimated size of the overwritten and deleted values that are still readable on this
+    /// peer, after the table's compression. `None` if it is unknown.
     pub history_bytes: Option<u64>,
     /// When the table was dropped, if applicable.
     #[serde(skip_serializing_if = "Option::is_none")]

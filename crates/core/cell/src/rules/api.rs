@@ -141,8 +141,8 @@ pub struct TableInfo {
     pub oldest: TxClock,
     /// The estimated size of the table's rows and their history on this host's disk.
     pub disk_bytes: u64,
-    /// The uncompressed size of the overwritten and deleted values that are still readable on this
-    /// host, if it is known.
+    /// The size of the overwritten and deleted values that are still readable on this host, after
+    /// the table's compression, if it is known.
     pub history_bytes: Option<u64>,
     /// Whether the table has ever been purged.
     pub was_purged: bool,

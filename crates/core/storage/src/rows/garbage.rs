@@ -4,7 +4,8 @@
 //!
 //! The counts are incremented as changes are applied, and recomputed by each full compaction of a
 //! keyspace, so errors cannot accumulate. They are kept only in memory, and the first full
-//! compaction after a restart rebuilds them.
+//! compaction after a restart rebuilds them. Sizes are measured after a table's own compression,
+//! but before the compression of files.
 
 use super::codec::{decode_stamp, split_head_key};
 use super::retention::Horizons;
@@ -207,7 +208,7 @@ impl Ledger {
 /// The space that a reclaim would free in a keyspace.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Reclaimable {
-    /// The uncompressed size, in bytes, of the keys and values that can no longer be read.
+    /// The size, in bytes, of the keys and values that can no longer be read.
     pub freed: u64,
     /// Bytes that are superseded but can still be read. Newest versions do not count.
     pub kept: u64,
@@ -219,7 +220,7 @@ pub struct Reclaimable {
 /// The space used by a table's history.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct TableHistory {
-    /// The uncompressed size, in bytes, of the data that the next reclaim will free.
+    /// The size, in bytes, of the data that the next reclaim will free.
     pub freed: u64,
     /// Bytes that are deleted or replaced, but can still be read. The size is unknown from a
     /// restart until the next reclaim, and while the rows of an emptied table are readable. It may

@@ -214,7 +214,9 @@ def verify(server, expected, paths):
     reader = {"Authorization": f"Bearer {expected['reader']}"}
     assert [server.send("GET", path, None, reader)[0] for path in ["/docs/7", "/files/blob"]] == [200, 403]
     assert server.send("PUT", "/docs/new", {"email": "7@example.com"})[0] == 409
-    assert "wait" in [event["handler"] for event in server.ok("GET", "/admin/apps/shop/events")["items"]]
+    # Without the filter, a slow server can end the first page before it reaches this handler.
+    events = server.ok("GET", "/admin/apps/shop/events?handler=wait")["items"]
+    assert [event["handler"] for event in events] == ["wait"]
 
 
 def verify_trigger(server):

@@ -50,6 +50,10 @@ GROWTH_MAX = 1.3
 # With the flags in `start`, a log is reclaimed at 56 MiB. A pinned log may be released by a later
 # resharding, so the medians would not reveal it.
 LOG_MIB_MAX = 120
+# Transaction outcomes are retained for at least a day, so they grow throughout the run, and have a
+# limit per write instead. With its triggers, a write makes up to three transactions. Each takes
+# about 100 bytes on three replicas, and twice that during a resharding.
+OUTCOMES, OUTCOME_BYTES_MAX = "transaction outcomes (bytes per write)", 3 * 100 * 3 * 2
 
 processes, commits, reads, tally = {}, [], [], Counter()
 stopping, ids = threading.Event(), itertools.count(1)
@@ -166,6 +170,7 @@ def use_session(client):
     path, value = f"/sessions/{next(ids)}", random.randbytes(3000).hex()
     if response := client.attempt("PUT", path, value, {"Expires-In": TTL_SECONDS}):
         assert response.status == 200, response.value
+        tally["sessions"] += 1
         sessions.append((path, value, int(response.headers["Value-TxClock"]) + TTL_SECONDS * 10**6))
         path, value, expiry = random.choice(sessions)
         response = client.send("GET", path, expected=(200, 404))
@@ -222,11 +227,17 @@ def inject_fault(rng):
     wait_until_healthy()
 
 
+def disk_bytes(arguments):
+    return int(shell(f"du -scB1 {arguments} | tail -n 1").split()[0])
+
+
 def measure(samples):
     proc = Path(f"/proc/{processes[SURVIVOR].pid}")
     samples["memory (MiB)"].append(int((proc / "status").read_text().split("RssAnon:")[1].split()[0]) >> 10)
     samples["file descriptors"].append(len(os.listdir(proc / "fd")))
-    samples["disk (MiB)"].append(int(shell("du -cm db? | tail -n 1").split()[0]))
+    samples["disk without outcomes (MiB)"].append(disk_bytes("--exclude=tx db?") >> 20)
+    writes = len(commits) + tally["calls"] + tally["sessions"]
+    samples[OUTCOMES].append(disk_bytes("db?/cohorts/*/*/tx") // max(writes, 1))
     samples["largest log (MiB)"].append(max(map(int, shell("du -sm db?/log | cut -f 1").split())))
     Path("resources.json").write_text(json.dumps(samples))
 
@@ -300,7 +311,8 @@ def check_growth(samples, minutes):
     for name, values in samples.items():
         quarters = [median(values[len(values) * it // 4 : len(values) * (it + 1) // 4]) for it in range(4)]
         print(f"{name}, median of each quarter: {quarters}")
-        grown += [name] * (GROWTH_MAX * quarters[1] < quarters[3])
+        limit = OUTCOME_BYTES_MAX if name == OUTCOMES else GROWTH_MAX * quarters[1]
+        grown += [name] * (limit < quarters[3])
     largest = max(samples["largest log (MiB)"])
     assert largest <= LOG_MIB_MAX, f"a log has grown to {largest} MiB"
     if minutes < 60:

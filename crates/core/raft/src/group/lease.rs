@@ -57,11 +57,13 @@ impl<M: Machine> Group<M> {
     /// Proposals then cannot commit until other replicas become reachable again.
     pub async fn without_quorum(&self) {
         let Timing { heartbeat, lease, .. } = self.inner.timing;
-        let mut heard = Instant::now();
-        while heard.elapsed() < lease {
-            let now = Instant::now();
-            if self.inner.engine.look(|core| core.has_quorum(now)) {
-                heard = now;
+        // Measure from the first failed check, because this process may have been paused before it.
+        let mut missing_since = None;
+        loop {
+            if self.has_quorum() {
+                missing_since = None;
+            } else if lease <= missing_since.get_or_insert_with(Instant::now).elapsed() {
+                return;
             }
             tokio::time::sleep(heartbeat / 4).await;
         }

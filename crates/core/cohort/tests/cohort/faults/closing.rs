@@ -3,7 +3,8 @@
 use crate::faults::journal::Journal;
 use crate::faults::machine::{Machine, on_runtime, put, seeds, soon};
 use crate::faults::survive::assert_survived;
-use skein_cohort::RequestError;
+use skein_cohort::{Outcome, RequestError};
+use skein_raft::Timing;
 use skein_storage::engine::Engine;
 use std::time::Duration;
 
@@ -43,6 +44,29 @@ fn a_close_answers_what_was_taken_refuses_what_comes_later_and_leaves_nothing_to
         let events = journal.events();
         assert_survived(&machine.crashed_losing_all(), &events, &events, &format!("seed {seed}"));
     }
+}
+
+#[test]
+fn a_close_still_waits_for_a_write_after_the_process_was_paused() {
+    let machine = Machine::new();
+    on_runtime(async {
+        let cohort = machine.start().await;
+        let syncs = machine.hold_syncs();
+        let write = cohort.write(put(1, "k", "one"), false, soon());
+        let close = async {
+            syncs.reached().await;
+            let pause = async {
+                tokio::task::yield_now().await;
+                // This blocks the runtime's only thread.
+                std::thread::sleep(Timing::default().lease);
+                tokio::time::sleep(Duration::from_millis(200)).await;
+                syncs.release();
+            };
+            tokio::join!(cohort.close(Duration::from_secs(60)), pause);
+        };
+        let (outcome, ()) = tokio::join!(write, close);
+        assert!(matches!(outcome, Ok(Outcome::Committed(_))), "{outcome:?}");
+    });
 }
 
 #[test]

@@ -15,7 +15,7 @@ pub enum AlertKind {
     PeerDown,
     /// The atlas names a host that has not joined, or was forgotten.
     HostMissing,
-    /// An address given to `--hail` does not respond.
+    /// An address from `--hail` or a ticket does not respond.
     HailUnanswered,
     /// This peer's own address, given to `--advertise-peer-addr`, cannot be resolved.
     AddressUnresolved,

@@ -261,9 +261,10 @@ pub fn explain(kind: AlertKind) -> (&'static str, &'static str) {
             "start the host with an empty directory, or apply an atlas without it",
         ),
         AlertKind::HailUnanswered => (
-            "an address given to `--hail` does not respond, `--hail-file` cannot be used, or `--find` \
-             finds no peers",
-            "correct or remove the address, or start that peer",
+            "an address from `--hail` or a ticket does not respond, `--hail-file` cannot be used, or \
+             `--find` finds no peers",
+            "correct or remove the address, or start that peer; if its ticket will never be used, run \
+             `skein forget --revoke`",
         ),
         AlertKind::AddressUnresolved => (
             "the hostname in `--advertise-peer-addr` does not resolve yet",

@@ -337,6 +337,13 @@ class TestSpark:
         changes = (1, [("a", False, 2), ("a", True, None)])
         assert seen == [snapshot, snapshot, changes]
 
+        def has_driver_and_two_executors():
+            assert len(spark._jsc.statusTracker().getExecutorInfos()) == 3
+
+        # Spark gives a stream's Python process ten seconds to start, regardless of `socketTimeout`.
+        # That is too short on a small machine while the killed executor's replacement is starting.
+        eventually(has_driver_and_two_executors, SECONDS_MAX)
+
         # This is the state after a crash between the sink's work and the commit.
         for it in tmp_path.glob("commits/*1*"):
             it.unlink()

@@ -54,6 +54,9 @@ LOG_MIB_MAX = 120
 # limit per write instead. With its triggers, a write makes up to three transactions. Each takes
 # about 100 bytes on three replicas, and twice that during a resharding.
 OUTCOMES, OUTCOME_BYTES_MAX = "transaction outcomes (bytes per write)", 3 * 100 * 3 * 2
+# A resharding keeps two copies of the rows and all history, and takes longer as outcomes accumulate.
+# Reshardings therefore start in the first half of each quarter, and disk use counts in the last third.
+DISK = "disk without outcomes (MiB)"
 
 processes, commits, reads, tally = {}, [], [], Counter()
 stopping, ids = threading.Event(), itertools.count(1)
@@ -201,9 +204,9 @@ def reshard(cohorts):
         return False
 
 
-def inject_fault(rng):
+def inject_fault(rng, began, quarter_seconds):
     assert all(it.poll() is None for it in processes.values()), "a peer has exited"
-    if rng.random() < 0.25:
+    if rng.random() < 0.5 and (time.monotonic() - began) % quarter_seconds < quarter_seconds / 2:
         tally["atlas changes" if reshard(rng.choice([2, 4, 8])) else "outdated plans"] += 1
     victims, seconds = rng.sample([*PEERS, REMOTE], rng.choice([1, 1, 2])), rng.uniform(1, 15)
     is_kill = SURVIVOR not in victims and rng.random() < 0.7
@@ -235,7 +238,7 @@ def measure(samples):
     proc = Path(f"/proc/{processes[SURVIVOR].pid}")
     samples["memory (MiB)"].append(int((proc / "status").read_text().split("RssAnon:")[1].split()[0]) >> 10)
     samples["file descriptors"].append(len(os.listdir(proc / "fd")))
-    samples["disk without outcomes (MiB)"].append(disk_bytes("--exclude=tx db?") >> 20)
+    samples[DISK].append(disk_bytes("--exclude=tx db?") >> 20)
     writes = len(commits) + tally["calls"] + tally["sessions"]
     samples[OUTCOMES].append(disk_bytes("db?/cohorts/*/*/tx") // max(writes, 1))
     samples["largest log (MiB)"].append(max(map(int, shell("du -sm db?/log | cut -f 1").split())))
@@ -291,6 +294,8 @@ def check_data(tokens):
     until(f"the app's counts to be {counts}", lambda: client.values("/counts") == counts)
     until("equal rows in the second cell", lambda: remote.values("/accounts") == client.values("/accounts"))
     until("all sessions to expire", lambda: not client.values("/sessions"))
+    # History is pinned until the next scheduled backup.
+    until("the sessions' space to be reclaimed", lambda: disk_bytes("db?/cohorts/*/*/blobs") < 1 << 20, 900)
     until("deleted files to be closed", lambda: not open_deleted_files())
 
     skein("backup create backups")
@@ -309,8 +314,9 @@ def check_data(tokens):
 def check_growth(samples, minutes):
     grown = []
     for name, values in samples.items():
-        quarters = [median(values[len(values) * it // 4 : len(values) * (it + 1) // 4]) for it in range(4)]
-        print(f"{name}, median of each quarter: {quarters}")
+        parts = [values[len(values) * it // 4 : len(values) * (it + 1) // 4] for it in range(4)]
+        quarters = [median(it[len(it) * 2 // 3 :] if name == DISK else it) for it in parts]
+        print(f"{name}, median of each quarter: {quarters}, peak: {max(values)}")
         limit = OUTCOME_BYTES_MAX if name == OUTCOMES else GROWTH_MAX * quarters[1]
         grown += [name] * (limit < quarters[3])
     largest = max(samples["largest log (MiB)"])
@@ -328,7 +334,7 @@ def main(minutes):
     tokens, samples = set_up(), defaultdict(list)
     clients = [(0.3, transfer)] * 4 + [(0.1, use_session)] * 3 + [(0.3, query), (0.5, call)]
     tasks = [(*it, Client(tokens["main"])) for it in clients]
-    tasks += [(15, inject_fault, random.Random(seed)), (10, measure, samples)]
+    tasks += [(15, inject_fault, random.Random(seed), time.monotonic(), 15 * minutes), (10, measure, samples)]
     with ThreadPoolExecutor(len(tasks)) as pool:
         running = [pool.submit(repeat, *task) for task in tasks]
         try:

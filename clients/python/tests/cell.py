@@ -1,9 +1,11 @@
 """Real peers for tests."""
 
+import atexit
 import json
 import os
 import socket
 import subprocess
+import sys
 import time
 import urllib.request
 from pathlib import Path
@@ -12,12 +14,18 @@ ROOT = Path(__file__).resolve().parents[3]
 SKEIN = os.path.abspath(os.environ.get("SKEIN") or ROOT / "target/debug/skein")
 
 
-def free_ports(count):
-    sockets = [socket.create_server(("127.0.0.1", 0)) for _ in range(count)]
-    ports = [it.getsockname()[1] for it in sockets]
-    for it in sockets:
-        it.close()
-    return ports
+def reserve_address():
+    """On Linux, no other process is assigned this port, even while its peer is down."""
+    holder = socket.socket()
+    holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+    holder.bind(("127.0.0.1", 0))
+    port = holder.getsockname()[1]
+    if sys.platform == "linux":
+        # A server can still bind to the port, because this socket does not listen.
+        atexit.register(holder.close)
+    else:
+        holder.close()
+    return f"127.0.0.1:{port}"
 
 
 def eventually(function, seconds=60):
@@ -34,7 +42,7 @@ def eventually(function, seconds=60):
 class Peer:
     def __init__(self, folder, *flags):
         self.folder = Path(folder)
-        self.http, self.admin, self.peer = (f"127.0.0.1:{port}" for port in free_ports(3))
+        self.http, self.admin, self.peer = (reserve_address() for _ in range(3))
         self.flags = ["--http-addr", self.http, "--admin-addr", self.admin, *flags]
         if "--solo" not in flags:
             self.flags += ["--peer-addr", self.peer]

@@ -105,10 +105,13 @@ fn a_cohort_told_that_there_is_no_room_writes_nothing_and_reads_on() {
     let machine = Machine::new();
     let journal = Journal::default();
     on_runtime(async {
-        let cohort = machine.start().await;
+        let log = machine.open_log();
+        let cohort = machine.try_start_with(log.clone()).await.unwrap();
         journal.write(&cohort, put(1, "k", "before"), soon()).await.unwrap();
         machine.no_room.store(true, Ordering::SeqCst);
-        let syncs = machine.disk.sync_count();
+        // Count entries rather than syncs, because the log prepares segments in the background.
+        let last_index = || log.group(1).state().last.unwrap();
+        let before = last_index();
         assert!(is_full(&journal.write(&cohort, put(2, "k", "during"), soon()).await));
         // Even a status request needs a write if the transaction is undecided.
         assert!(is_full(&journal.status(&cohort, id(2), soon()).await));
@@ -116,9 +119,10 @@ fn a_cohort_told_that_there_is_no_room_writes_nothing_and_reads_on() {
         machine.advance(crate::faults::machine::HOUR);
         let read = journal.read(&cohort, "k", None, soon()).await.unwrap();
         assert_eq!(read.value, Some(json("before")));
-        assert_eq!(machine.disk.sync_count(), syncs);
+        assert_eq!(last_index(), before);
         machine.no_room.store(false, Ordering::SeqCst);
         journal.write(&cohort, put(2, "k", "during"), soon()).await.unwrap();
+        assert!(before < last_index());
     });
     let events = journal.events();
     assert_survived(&machine.crashed(4), &events, &events, "with room again");

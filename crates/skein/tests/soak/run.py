@@ -55,8 +55,13 @@ LOG_MIB_MAX = 120
 # about 100 bytes on three replicas, and twice that during a resharding.
 OUTCOMES, OUTCOME_BYTES_MAX = "transaction outcomes (bytes per write)", 3 * 100 * 3 * 2
 # A resharding keeps two copies of the rows and all history, and takes longer as outcomes accumulate.
-# Reshardings therefore start in the first half of each quarter, and disk use counts in the last third.
+# In each quarter of the run, reshardings therefore start before the first of these fractions, and
+# the growth of disk use is measured after the second.
+RESHARD_UNTIL, SETTLED_FROM = 1 / 2, 2 / 3
 DISK = "disk without outcomes (MiB)"
+# The permitted ratio between the peak and the settled disk use: two copies, each with up to twice
+# the usual history.
+DISK_PEAK_MAX = 2 * 2
 
 processes, commits, reads, tally = {}, [], [], Counter()
 stopping, ids = threading.Event(), itertools.count(1)
@@ -206,7 +211,7 @@ def reshard(cohorts):
 
 def inject_fault(rng, began, quarter_seconds):
     assert all(it.poll() is None for it in processes.values()), "a peer has exited"
-    if rng.random() < 0.5 and (time.monotonic() - began) % quarter_seconds < quarter_seconds / 2:
+    if rng.random() < 0.5 and (time.monotonic() - began) / quarter_seconds % 1 < RESHARD_UNTIL:
         tally["atlas changes" if reshard(rng.choice([2, 4, 8])) else "outdated plans"] += 1
     victims, seconds = rng.sample([*PEERS, REMOTE], rng.choice([1, 1, 2])), rng.uniform(1, 15)
     is_kill = SURVIVOR not in victims and rng.random() < 0.7
@@ -315,10 +320,12 @@ def check_growth(samples, minutes):
     grown = []
     for name, values in samples.items():
         parts = [values[len(values) * it // 4 : len(values) * (it + 1) // 4] for it in range(4)]
-        quarters = [median(it[len(it) * 2 // 3 :] if name == DISK else it) for it in parts]
+        quarters = [median(it[int(len(it) * SETTLED_FROM) :] if name == DISK else it) for it in parts]
         print(f"{name}, median of each quarter: {quarters}, peak: {max(values)}")
         limit = OUTCOME_BYTES_MAX if name == OUTCOMES else GROWTH_MAX * quarters[1]
         grown += [name] * (limit < quarters[3])
+        if name == DISK and DISK_PEAK_MAX * quarters[1] < max(values):
+            grown.append(f"peak of {name}")
     largest = max(samples["largest log (MiB)"])
     assert largest <= LOG_MIB_MAX, f"a log has grown to {largest} MiB"
     if minutes < 60:

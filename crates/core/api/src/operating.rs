@@ -19,7 +19,8 @@ pub use schedule::{BalanceRun, BalanceSchedule, Balancing};
 pub use spread::{Over, Proposal, SpreadRequest, propose};
 pub use upgrade::upgrade_progress;
 pub use verdict::{
-    CellProblem, Diagnosis, VoterSet, are_voters_changing, diagnose, explain, voter_sets, working_peers,
+    CellProblem, Diagnosis, VoterSet, are_voters_changing, diagnose, explain, is_leader_changing, voter_sets,
+    working_peers,
 };
 
 use serde_json::{Value, json};

@@ -186,6 +186,20 @@ pub fn working_peers(status: &CellStatus) -> BTreeSet<HostId> {
     healthy.filter(|host| !status.alerts.iter().any(|it| is_about(*host, it))).collect()
 }
 
+/// Whether the status was probably collected during an election or a leadership transfer: a Raft
+/// group has no report from a leader, although a majority of its hosts responded.
+pub fn is_leader_changing(status: &CellStatus) -> bool {
+    let working = working_peers(status);
+    let responded = |host: HostId| {
+        working.contains(&host) && status.peers.iter().any(|it| it.host == host && it.connected)
+    };
+    let unreported =
+        status.cohorts.iter().map(|it| it.replicas.is_empty() && it.leader.is_none_or(responded));
+    unreported.chain([lacks_catalog(status)]).zip(voter_sets(status)).any(|(is_unreported, voters)| {
+        is_unreported && voters.hosts.len() / 2 < voters.hosts.iter().filter(|it| responded(**it)).count()
+    })
+}
+
 /// The number of additional voter failures that the most vulnerable Raft group can tolerate without
 /// losing quorum. A voter whose state is uncertain is treated as failed.
 fn may_fail(status: &CellStatus) -> Option<usize> {
@@ -416,6 +430,22 @@ mod tests {
             "catalog": {"version": 9, "schemaVersion": 1, "term": 1, "leader": "1", "members": peers}
         }))
         .unwrap()
+    }
+
+    #[test]
+    fn a_new_leader_is_expected_only_if_a_majority_responds() {
+        for (leader, disconnected, expected) in
+            [(None, 0, true), (None, 1, true), (None, 2, false), (Some(3), 0, true), (Some(3), 1, false)]
+        {
+            let mut status = status(&[&[3, 4, 5]]);
+            status.peers[2..][..disconnected].iter_mut().for_each(|it| it.connected = false);
+            assert!(!is_leader_changing(&status));
+            (status.cohorts[0].leader, status.cohorts[0].replicas) = (leader.map(HostId), Vec::new());
+            assert_eq!(is_leader_changing(&status), expected, "{leader:?}, {disconnected} disconnected");
+        }
+        let mut status = status(&[&[1, 2, 3]]);
+        status.catalog.leader = None;
+        assert!(is_leader_changing(&status));
     }
 
     #[test]

@@ -5,6 +5,7 @@ use crate::rules::progress::{of_import, of_move};
 use crate::rules::wire::LedStatus;
 use futures_util::future::BoxFuture;
 use skein_api::alerts::Alert;
+use skein_api::operating::is_leader_changing;
 use skein_api::status::{
     CatalogMember, CatalogStatus, CellStatus, CohortStatus, Health, PeerStatus, ReportedAlert, ReshardStatus,
 };
@@ -13,6 +14,11 @@ use skein_model::{Cohort, HostId, RaftGroupId, StoreId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tokio::time::Instant;
+
+/// How long a status request waits for a change of leader to complete.
+const LEADER_CHANGE_TIMEOUT: Duration = Duration::from_millis(1500);
+/// The interval between requests for reports during that wait.
+const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 impl Cell {
     /// The position of the cohort or slice that owns `hash`, and its leader if known.
@@ -28,13 +34,25 @@ impl Cell {
 
 impl Monitor {
     /// The status of the cell as this peer sees it. Requests reports from the other leaders, and
-    /// waits for them until the deadline.
+    /// waits for them until the deadline. Also waits briefly for a change of leader, so that a
+    /// routine transfer does not appear as an outage.
     pub fn status(&self, deadline: Instant) -> BoxFuture<'_, CellStatus> {
-        Box::pin(async move { self.status_lately(deadline, Duration::ZERO).await })
+        Box::pin(async move {
+            let began = Instant::now();
+            // Leave time for the last reports, or their peers would count as unresponsive.
+            let timeout = LEADER_CHANGE_TIMEOUT.min(deadline.saturating_duration_since(began) / 2);
+            loop {
+                let status = self.status_lately(deadline, Duration::ZERO).await;
+                if timeout < began.elapsed() + LEADER_POLL_INTERVAL || !is_leader_changing(&status) {
+                    return status;
+                }
+                tokio::time::sleep(LEADER_POLL_INTERVAL).await;
+            }
+        })
     }
 
-    /// Like [`Monitor::status`], but reuses reports up to `age` old. This limits how often leaders
-    /// are polled, regardless of the number of clients.
+    /// Like [`Monitor::status`], but does not wait for a new leader, and reuses reports up to `age`
+    /// old. This limits how often leaders are polled, regardless of the number of clients.
     pub fn status_lately(&self, deadline: Instant, age: Duration) -> BoxFuture<'_, CellStatus> {
         Box::pin(async move {
             let peer = &self.peer;

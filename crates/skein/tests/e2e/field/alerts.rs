@@ -39,8 +39,8 @@ fn a_dead_peer_and_a_lost_majority_are_reported_until_they_are_back() {
     let ground = Ground::new();
     let [first, second, third] = ground.cell_of_three(&[]);
     first.put("/table/0x1?key=a", "1");
-    within(|| (checked(&first.server).0 == 0).then_some(()));
-    assert!(checked(&first.server).1.starts_with("Healthy. Can tolerate the loss of 1 peer.\n"));
+    let (_, text) = within(|| Some(checked(&first.server)).filter(|(code, _)| *code == 0));
+    assert!(text.starts_with("Healthy. Can tolerate the loss of 1 peer.\n"), "{text}");
     assert_eq!(first.server.metric("skein_peers_unhealthy"), 0.0);
 
     third.server.kill();
@@ -431,6 +431,26 @@ impl Prometheus {
         let alerts = alerts.json();
         let all = alerts["data"]["alerts"].as_array().cloned().unwrap_or_default();
         all.iter().any(|alert| alert["labels"]["alertname"] == rule)
+    }
+}
+
+#[test]
+fn a_leadership_transfer_is_not_reported_as_an_outage() {
+    let ground = Ground::new();
+    let peers = ground.start_three(&[]);
+    replicate(&peers, 8);
+    let peer = &peers[0];
+    within(|| (checked(&peer.server).0 == 0).then_some(()));
+    for (path, leads) in [("/admin/drain", false), ("/admin/rejoin", true)].repeat(4) {
+        assert!(ask(&peer.server.admin, "POST", path, &[], b"").status < 300);
+        within(|| {
+            // A transfer may take less time than the pause between two attempts.
+            (0..50).find(|_| {
+                let status = peer.status();
+                assert!(!status["summary"].as_str().unwrap().contains("unavailable"), "{status}");
+                status["cohorts"].as_array().unwrap().iter().any(|it| it["leader"] == peer.host) == leads
+            })
+        });
     }
 }
 

@@ -190,9 +190,7 @@ pub fn working_peers(status: &CellStatus) -> BTreeSet<HostId> {
 /// group has no report from a leader, although a majority of its hosts responded.
 pub fn is_leader_changing(status: &CellStatus) -> bool {
     let working = working_peers(status);
-    let responded = |host: HostId| {
-        working.contains(&host) && status.peers.iter().any(|it| it.host == host && it.connected)
-    };
+    let responded = |host: HostId| working.contains(&host);
     let unreported =
         status.cohorts.iter().map(|it| it.replicas.is_empty() && it.leader.is_none_or(responded));
     unreported.chain([lacks_catalog(status)]).zip(voter_sets(status)).any(|(is_unreported, voters)| {
@@ -434,14 +432,14 @@ mod tests {
 
     #[test]
     fn a_new_leader_is_expected_only_if_a_majority_responds() {
-        for (leader, disconnected, expected) in
+        for (leader, silent, expected) in
             [(None, 0, true), (None, 1, true), (None, 2, false), (Some(3), 0, true), (Some(3), 1, false)]
         {
             let mut status = status(&[&[3, 4, 5]]);
-            status.peers[2..][..disconnected].iter_mut().for_each(|it| it.connected = false);
+            status.peers[2..][..silent].iter_mut().for_each(|it| it.unresponsive = true);
             assert!(!is_leader_changing(&status));
             (status.cohorts[0].leader, status.cohorts[0].replicas) = (leader.map(HostId), Vec::new());
-            assert_eq!(is_leader_changing(&status), expected, "{leader:?}, {disconnected} disconnected");
+            assert_eq!(is_leader_changing(&status), expected, "{leader:?}, {silent} unresponsive");
         }
         let mut status = status(&[&[1, 2, 3]]);
         status.catalog.leader = None;

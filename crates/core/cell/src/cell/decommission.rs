@@ -8,6 +8,7 @@
 //!
 //! [`Refusal::LastCopies`]: skein_catalog::Refusal::LastCopies
 
+use crate::peer::reports::ReportScope;
 use crate::peer::state::PeerState;
 use crate::rules::wire::LedStatus;
 use skein_catalog::{CatalogError, CatalogState};
@@ -42,7 +43,7 @@ impl PeerState {
     pub(crate) async fn check_not_needed(&self, host: HostId, deadline: Instant) -> Result<(), CatalogError> {
         let until = deadline.min(Instant::now() + ELECTED_WITHIN);
         loop {
-            let led = self.reports(deadline).await.led.into_iter();
+            let led = self.reports(ReportScope::All, deadline).await.led.into_iter();
             let led = led.map(|(group, (_, status))| (group, status)).collect();
             let state = self.catalog_state();
             let name = |group: RaftGroupId| match state.position(group) {

@@ -6,6 +6,7 @@
 
 use crate::cell::Admin;
 use crate::peer::recovery::{PeerSurvey, RecoveryStep, SurveyedReplica};
+use crate::peer::reports::ReportScope;
 use crate::rules::wire::{self, Service};
 use bytes::Bytes;
 use futures_util::FutureExt;
@@ -234,7 +235,7 @@ impl Admin {
         let deadline = Instant::now() + LED_WITHIN;
         let forced = || plan.groups.iter().filter(|it| matches!(it.action, RecoveryAction::Force { .. }));
         while Instant::now() < deadline {
-            let led = self.peer.reports(deadline).await.led;
+            let led = self.peer.reports(ReportScope::All, deadline).await.led;
             if forced().all(|it| led.contains_key(&it.group)) {
                 return;
             }

@@ -1,6 +1,7 @@
 //! Builds the cell status from this peer's state and the leaders' reports.
 
 use crate::cell::{Cell, Monitor};
+use crate::peer::reports::ReportScope;
 use crate::rules::progress::{of_import, of_move};
 use crate::rules::wire::LedStatus;
 use futures_util::future::BoxFuture;
@@ -42,7 +43,7 @@ impl Monitor {
             // Leave time for the last reports, or their peers would count as unresponsive.
             let timeout = LEADER_CHANGE_TIMEOUT.min(deadline.saturating_duration_since(began) / 2);
             loop {
-                let status = self.status_lately(deadline, Duration::ZERO).await;
+                let status = self.collect_status(ReportScope::All, deadline, Duration::ZERO).await;
                 if timeout < began.elapsed() + LEADER_POLL_INTERVAL || !is_leader_changing(&status) {
                     return status;
                 }
@@ -51,12 +52,22 @@ impl Monitor {
         })
     }
 
-    /// Like [`Monitor::status`], but does not wait for a new leader, and reuses reports up to `age`
-    /// old. This limits how often leaders are polled, regardless of the number of clients.
+    /// Like [`Monitor::status`], but asks only connected peers, does not wait for a new leader, and
+    /// reuses reports up to `age` old. This limits the cost, regardless of the number of clients.
+    /// The leaders are hints, so the result is not suitable for a health check.
     pub fn status_lately(&self, deadline: Instant, age: Duration) -> BoxFuture<'_, CellStatus> {
+        self.collect_status(ReportScope::Connected, deadline, age)
+    }
+
+    fn collect_status(
+        &self,
+        scope: ReportScope,
+        deadline: Instant,
+        age: Duration,
+    ) -> BoxFuture<'_, CellStatus> {
         Box::pin(async move {
             let peer = &self.peer;
-            let reports = peer.reports_lately(deadline, age).await;
+            let reports = peer.reports_lately(scope, deadline, age).await;
             let led = &reports.led;
             let state = peer.catalog_state();
             let preferred = peer.preferred();
@@ -103,6 +114,8 @@ impl Monitor {
                         Some(cohort) => {
                             role.and_then(|it| it.leader).filter(|_| cohort.is_led()).map(|it| it.host)
                         }
+                        // A working leader would have reported.
+                        None if scope == ReportScope::All => None,
                         None => peer.router.leaders().known(group).filter(|host| !down.contains(host)),
                     };
                     CohortStatus {

@@ -1,6 +1,6 @@
 //! Creates this peer's status report, and collects the reports of the other peers.
 
-use crate::peer::reports::Reports;
+use crate::peer::reports::{ReportScope, Reports};
 use crate::peer::state::PeerState;
 use crate::rules::wire::{self, HostReport, ImportStatus, LedStatus, Service};
 use bytes::Bytes;
@@ -88,40 +88,46 @@ impl PeerState {
     /// Like [`PeerState::reports`], but may return reports that were requested up to `age` ago. A
     /// caller waits for a request that is already in progress, so many concurrent callers cause two
     /// requests at most.
-    pub(crate) async fn reports_lately(&self, deadline: Instant, age: Duration) -> Arc<Reports> {
+    pub(crate) async fn reports_lately(
+        &self,
+        scope: ReportScope,
+        deadline: Instant,
+        age: Duration,
+    ) -> Arc<Reports> {
         let now = Instant::now();
         let Ok(mut collected) = tokio::time::timeout_at(deadline, self.latest_reports.lock()).await else {
-            return Arc::new(self.reports(deadline).await);
+            return Arc::new(self.reports(scope, deadline).await);
         };
-        if let Some((began, reports)) = &*collected
+        if let Some((began, covered, reports)) = &*collected
+            && scope <= *covered
             && now <= *began + age
         {
             return reports.clone();
         }
         let began = Instant::now();
-        let reports = Arc::new(self.reports(deadline).await);
-        *collected = Some((began, reports.clone()));
+        let reports = Arc::new(self.reports(scope, deadline).await);
+        *collected = Some((began, scope, reports.clone()));
         reports
     }
 
-    /// Collects reports from all reachable cohort hosts. If two peers claim to lead a group, the
+    /// Collects reports from the hosts of the cohorts. If two peers claim to lead a group, the
     /// later term wins. Also looks for the catalog leader.
-    pub(crate) async fn reports(&self, deadline: Instant) -> Reports {
+    pub(crate) async fn reports(&self, scope: ReportScope, deadline: Instant) -> Reports {
         let deadline = deadline.min(Instant::now() + ASK_WITHIN);
         let state = self.catalog_state();
         let connected: BTreeSet<HostId> =
             self.client.connected().into_iter().map(|peer| peer.identity.host).collect();
-        let hosts = state.hosts_that_may_lead();
-        let asked =
-            hosts.intersection(&connected).filter(|host| **host != self.me().host).map(|host| async {
-                let response = self.client.request(*host, Service::Status, Bytes::new(), deadline);
-                let response = tokio::time::timeout_at(deadline, response).await.ok()?.ok()?;
-                Some((*host, wire::decode::<HostReport>("status", &response).ok()?))
-            });
+        let (mut hosts, down) = (state.hosts_that_may_lead(), self.check_results.unreachable());
+        hosts.retain(|host| connected.contains(host) || scope == ReportScope::All && !down.contains(host));
+        let asked = hosts.iter().filter(|host| **host != self.me().host).map(|host| async {
+            let response = self.client.request(*host, Service::Status, Bytes::new(), deadline);
+            let response = tokio::time::timeout_at(deadline, response).await.ok()?.ok()?;
+            Some((*host, wire::decode::<HostReport>("status", &response).ok()?))
+        });
         let collected = futures_util::future::join_all(asked);
         let (collected, ()) =
             futures_util::future::join(collected, self.catalog.look_for_leader(deadline)).await;
-        let mut all = Reports { unresponsive: &hosts & &connected, ..Reports::default() };
+        let mut all = Reports { unresponsive: hosts, ..Reports::default() };
         for (host, report) in collected.into_iter().flatten().chain([(self.me().host, self.own_report())]) {
             all.unresponsive.remove(&host);
             for led in report.led {

@@ -7,8 +7,18 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use tokio::time::Instant;
 
-/// Reports, and when they were requested.
-pub(crate) type LeaderReports = (Instant, Arc<Reports>);
+/// Reports, and when and from which hosts they were requested.
+pub(crate) type LeaderReports = (Instant, ReportScope, Arc<Reports>);
+
+/// Which cohort hosts are asked for reports.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum ReportScope {
+    /// Only the connected hosts. For polls by every peer, which would otherwise connect all pairs.
+    Connected,
+    /// Also the other hosts, unless they are known to be down. Idle connections are closed, so the
+    /// absence of a connection says nothing about a host.
+    All,
+}
 
 /// The reports of all peers that responded, including this one.
 #[derive(Default)]

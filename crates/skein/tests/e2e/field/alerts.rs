@@ -455,6 +455,24 @@ fn a_leadership_transfer_is_not_reported_as_an_outage() {
 }
 
 #[test]
+fn a_peer_without_replicas_reports_dead_voters_and_lost_quorums() {
+    let ground = Ground::new();
+    let mut peers = start_all(&["0x1", FIRST, SECOND, THIRD], |host, hail| ground.start(host, hail));
+    let observer = peers.remove(0);
+    replicate(&peers, 4);
+    // The last voter must be cached as a leader when it loses its quorum.
+    within(|| observer.status()["cohorts"].as_array()?.iter().any(|it| it["leader"] == FIRST).then_some(()));
+    within(|| (checked(&observer.server).0 == 0).then_some(()));
+
+    peers.pop().unwrap().server.kill();
+    let (code, text) = checked(&observer.server);
+    assert!(code == 1 && !text.contains("Can tolerate"), "{text}");
+
+    peers.pop().unwrap().server.kill();
+    within(|| checked(&observer.server).1.contains("cohorts 0, 1, 2 and 3 unavailable").then_some(()));
+}
+
+#[test]
 fn a_peer_that_has_just_frozen_fails_the_check() {
     let ground = Ground::new();
     let [first, _second, third] = ground.cell_of_three(&[]);

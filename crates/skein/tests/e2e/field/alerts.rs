@@ -4,8 +4,9 @@ use crate::support::peers::{CELL, FIRST, Ground, Peer, SECOND, THIRD, replicate,
 use crate::support::start::{Process, own_loopback};
 use crate::support::wire::ask;
 use crate::support::{Server, noise, run, said, skein, within};
-use skein_testkit::skip;
+use skein_testkit::{assert_latency, skip};
 use std::process::{Command, Stdio};
+use std::time::{Duration, Instant};
 
 /// Status and text of the readiness check.
 fn ready(server: &Server) -> (u16, String) {
@@ -446,8 +447,13 @@ fn a_leadership_transfer_is_not_reported_as_an_outage() {
         within(|| {
             // A transfer may take less time than the pause between two attempts.
             (0..50).find(|_| {
-                let status = peer.status();
-                assert!(!status["summary"].as_str().unwrap().contains("unavailable"), "{status}");
+                let (began, status) = (Instant::now(), peer.status());
+                if status["summary"].as_str().unwrap().contains("unavailable") {
+                    // This is correct only if the election has outlasted the server's wait.
+                    let limit = Duration::from_millis(1400);
+                    assert!(limit <= began.elapsed(), "{status}");
+                    assert_latency(began.elapsed(), limit);
+                }
                 status["cohorts"].as_array().unwrap().iter().any(|it| it["leader"] == peer.host) == leads
             })
         });

@@ -22,6 +22,7 @@ import threading
 import time
 from collections import Counter, defaultdict, deque
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from pathlib import Path
 from statistics import median
 
@@ -56,12 +57,16 @@ LOG_MIB_MAX = 120
 OUTCOMES, OUTCOME_BYTES_MAX = "transaction outcomes (bytes per write)", 3 * 100 * 3 * 2
 # A resharding keeps two copies of the rows and all history, and takes longer as outcomes accumulate.
 # In each quarter of the run, reshardings therefore start before the first of these fractions, and
-# the growth of disk use is measured after the second.
-RESHARD_UNTIL, SETTLED_FROM = 1 / 2, 2 / 3
+# the growth of disk use is measured after the second. The gap is needed for a running and a queued
+# resharding, which together have taken eight minutes under faults.
+RESHARD_UNTIL, SETTLED_FROM = 1 / 3, 2 / 3
 DISK = "disk without outcomes (MiB)"
 # The permitted ratio between the peak and the settled disk use: two copies, each with up to twice
 # the usual history.
 DISK_PEAK_MAX = 2 * 2
+# The number of open store files depends on the number of replicas, which is random. Its limit is
+# the size of the descriptor cache, plus room for directories and for files that are being written.
+STORE_FILES, STORE_FILES_MAX = "open store files", 256 + 32
 
 processes, commits, reads, tally = {}, [], [], Counter()
 stopping, ids = threading.Event(), itertools.count(1)
@@ -239,10 +244,22 @@ def disk_bytes(arguments):
     return int(shell(f"du -scB1 {arguments} | tail -n 1").split()[0])
 
 
+def count_descriptors(proc):
+    """Counts distinct open store files, and other descriptors, including duplicates and deleted files."""
+    targets = []
+    for descriptor in (proc / "fd").iterdir():
+        with suppress(FileNotFoundError):
+            targets.append(os.readlink(descriptor))
+    files = {it for it in targets if "/cohorts/" in it and not it.endswith(" (deleted)")}
+    return len(files), len(targets) - len(files)
+
+
 def measure(samples):
     proc = Path(f"/proc/{processes[SURVIVOR].pid}")
     samples["memory (MiB)"].append(int((proc / "status").read_text().split("RssAnon:")[1].split()[0]) >> 10)
-    samples["file descriptors"].append(len(os.listdir(proc / "fd")))
+    store_files, others = count_descriptors(proc)
+    samples[STORE_FILES].append(store_files)
+    samples["other file descriptors"].append(others)
     samples[DISK].append(disk_bytes("--exclude=tx db?") >> 20)
     writes = len(commits) + tally["calls"] + tally["sessions"]
     samples[OUTCOMES].append(disk_bytes("db?/cohorts/*/*/tx") // max(writes, 1))
@@ -323,7 +340,7 @@ def check_growth(samples, minutes):
         quarters = [median(it[int(len(it) * SETTLED_FROM) :] if name == DISK else it) for it in parts]
         print(f"{name}, median of each quarter: {quarters}, peak: {max(values)}")
         limit = OUTCOME_BYTES_MAX if name == OUTCOMES else GROWTH_MAX * quarters[1]
-        grown += [name] * (limit < quarters[3])
+        grown += [name] * (STORE_FILES_MAX < max(values) if name == STORE_FILES else limit < quarters[3])
         if name == DISK and DISK_PEAK_MAX * quarters[1] < max(values):
             grown.append(f"peak of {name}")
     largest = max(samples["largest log (MiB)"])

@@ -45,12 +45,13 @@ const count = (db, key) => { db.put("counts", key, (db.get("counts", key) ?? 0) 
 export function changed(change, db) { count(db, change.key) }
 export function call(_, db) { count(db, "calls") }
 """
+MEMORY, DESCRIPTORS = "memory (MiB)", "other file descriptors"
 # The permitted ratio between the last and the second quarter of the run. Linear growth from zero
 # would result in 2.3.
 GROWTH_MAX = 1.3
 # With the flags in `start`, a log is reclaimed at 56 MiB. A pinned log may be released by a later
 # resharding, so the medians would not reveal it.
-LOG_MIB_MAX = 120
+LOG, LOG_MIB_MAX = "largest log (MiB)", 120
 # Transaction outcomes are retained for at least a day, so they grow throughout the run, and have a
 # limit per write instead. With its triggers, a write makes up to three transactions. Each takes
 # about 100 bytes on three replicas, and twice that during a resharding.
@@ -256,14 +257,14 @@ def count_descriptors(proc):
 
 def measure(samples):
     proc = Path(f"/proc/{processes[SURVIVOR].pid}")
-    samples["memory (MiB)"].append(int((proc / "status").read_text().split("RssAnon:")[1].split()[0]) >> 10)
+    samples[MEMORY].append(int((proc / "status").read_text().split("RssAnon:")[1].split()[0]) >> 10)
     store_files, others = count_descriptors(proc)
     samples[STORE_FILES].append(store_files)
-    samples["other file descriptors"].append(others)
+    samples[DESCRIPTORS].append(others)
     samples[DISK].append(disk_bytes("--exclude=tx db?") >> 20)
     writes = len(commits) + tally["calls"] + tally["sessions"]
     samples[OUTCOMES].append(disk_bytes("db?/cohorts/*/*/tx") // max(writes, 1))
-    samples["largest log (MiB)"].append(max(map(int, shell("du -sm db?/log | cut -f 1").split())))
+    samples[LOG].append(max(map(int, shell("du -sm db?/log | cut -f 1").split())))
     Path("resources.json").write_text(json.dumps(samples))
 
 
@@ -333,22 +334,27 @@ def check_data(tokens):
     assert not shell("grep -l panicked *.log || true"), "a peer has panicked"
 
 
+def quarterly_medians(values, start):
+    """Returns the median of each quarter, without the fraction of the quarter that precedes `start`."""
+    quarters = [values[len(values) * it // 4 : len(values) * (it + 1) // 4] for it in range(4)]
+    return [median(it[int(len(it) * start) :]) for it in quarters]
+
+
 def check_growth(samples, minutes):
-    grown = []
+    second, last, peak = {}, {}, {}
     for name, values in samples.items():
-        parts = [values[len(values) * it // 4 : len(values) * (it + 1) // 4] for it in range(4)]
-        quarters = [median(it[int(len(it) * SETTLED_FROM) :] if name == DISK else it) for it in parts]
-        print(f"{name}, median of each quarter: {quarters}, peak: {max(values)}")
-        limit = OUTCOME_BYTES_MAX if name == OUTCOMES else GROWTH_MAX * quarters[1]
-        grown += [name] * (STORE_FILES_MAX < max(values) if name == STORE_FILES else limit < quarters[3])
-        if name == DISK and DISK_PEAK_MAX * quarters[1] < max(values):
-            grown.append(f"peak of {name}")
-    largest = max(samples["largest log (MiB)"])
-    assert largest <= LOG_MIB_MAX, f"a log has grown to {largest} MiB"
+        medians = quarterly_medians(values, SETTLED_FROM if name == DISK else 0)
+        second[name], last[name], peak[name] = medians[1], medians[3], max(values)
+        print(f"{name}, median of each quarter: {medians}, peak: {peak[name]}")
+    assert peak[LOG] <= LOG_MIB_MAX, "a log was not reclaimed"
     if minutes < 60:
         print("SKIPPED soak-length: resources level off only in a run of an hour or more")
-    else:
-        assert not grown, f"still growing: {grown}"
+        return
+    for name in MEMORY, DESCRIPTORS, DISK, LOG:
+        assert last[name] <= GROWTH_MAX * second[name], f"still growing: {name}"
+    assert last[OUTCOMES] <= OUTCOME_BYTES_MAX, "transaction outcomes take too much space"
+    assert peak[DISK] <= DISK_PEAK_MAX * second[DISK], "the peak disk use is too high"
+    assert peak[STORE_FILES] <= STORE_FILES_MAX, "too many store files are open"
 
 
 def main(minutes):

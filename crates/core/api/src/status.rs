@@ -104,7 +104,8 @@ pub struct PeerStatus {
     pub health: Health,
     /// Whether the peer is currently connected. Always true for the reporting peer.
     pub connected: bool,
-    /// Whether the peer was asked for its part of this status, but did not respond in time.
+    /// Whether the peer has failed to respond in time, either to the request for its part of this
+    /// status, or to the leader of a group in which it votes.
     #[serde(default)]
     pub unresponsive: bool,
     /// The address for peer connections.
@@ -238,7 +239,8 @@ pub struct ReplicaStatus {
     pub store: StoreId,
     /// Whether the replica is a voter. False while it is catching up.
     pub votes: bool,
-    /// The replica's lag in log entries; `None` if unknown to the leader.
+    /// The replica's lag in log entries. `None` if the leader does not know it, or if the replica
+    /// is a voter that has not responded to the leader for 1.5 seconds.
     pub lag: Option<u64>,
     /// The incoming snapshot transfer, if any.
     pub copy: Option<CopyStatus>,

@@ -58,9 +58,10 @@ fn render(status: &CellStatus) -> String {
     let labels = PeerLabels::new(&status.peers);
     // Writing to a `String` cannot fail.
     let _ = writeln!(text, "{}{}", if diagnosis.well { "" } else { "DEGRADED: " }, diagnosis.summary);
-    for alert in diagnosis.problems.iter().map(|problem| &problem.reported.alert) {
+    for reported in diagnosis.problems.iter().map(|problem| &problem.reported) {
+        let (alert, reporter) = (&reported.alert, labels.label(reported.reported_by));
         let (subject, detail) = (labels.substitute(&alert.subject), labels.substitute(&alert.detail));
-        let _ = writeln!(text, "  {} {subject}: {detail}", alert.kind.name());
+        let _ = writeln!(text, "  {} {subject}: {detail} (reported by {reporter})", alert.kind.name());
     }
     let _ = writeln!(
         text,
@@ -196,7 +197,8 @@ fn cohort(cohort: &CohortStatus, peers: &[PeerStatus], labels: &PeerLabels) -> [
         let health = peers.iter().find(|peer| peer.host == replica.host).map(|peer| peer.health);
         match (replica.votes, replica.lag) {
             _ if matches!(health, Some(Health::Down | Health::Missing)) => replicas.push_str(" (down)"),
-            (true, None | Some(0)) => {}
+            (true, None) => replicas.push_str(" (not responding)"),
+            (true, Some(0)) => {}
             (true, Some(lag)) => drop(write!(replicas, " ({lag} behind)")),
             (false, _) if let Some(copy) = &replica.copy => {
                 let _ =

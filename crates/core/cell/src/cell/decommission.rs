@@ -4,16 +4,15 @@
 //! The catalog only counts hosts, and will not forget a host that a cohort needs for its majority
 //! ([`Refusal::LastCopies`]). However, a host that returns with an empty directory cannot vote
 //! until its data is rebuilt, which may take an hour. Until then, the lost directory still counts
-//! as a voter. Only the cohort's leader knows which directories are voters.
+//! as a voter. Only the cohort's leader knows which directories are voters, and which respond.
 //!
 //! [`Refusal::LastCopies`]: skein_catalog::Refusal::LastCopies
 
-use crate::peer::reports::ReportScope;
+use crate::peer::reports::{ReportScope, Reports};
 use crate::peer::state::PeerState;
-use crate::rules::wire::LedStatus;
 use skein_catalog::{CatalogError, CatalogState};
 use skein_model::{HostId, RaftGroupId};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -30,6 +29,8 @@ enum Needed {
     /// The group would lose its majority, because these hosts' lost directories still count as
     /// voters.
     Filling(RaftGroupId, BTreeSet<HostId>),
+    /// The group would lose its majority, because this other voter does not respond.
+    Unresponsive(RaftGroupId, HostId),
     /// The group's configuration is joint or uncommitted, so it may still need its old voters.
     Changing(RaftGroupId),
 }
@@ -43,17 +44,18 @@ impl PeerState {
     pub(crate) async fn check_not_needed(&self, host: HostId, deadline: Instant) -> Result<(), CatalogError> {
         let until = deadline.min(Instant::now() + ELECTED_WITHIN);
         loop {
-            let led = self.reports(ReportScope::All, deadline).await.led.into_iter();
-            let led = led.map(|(group, (_, status))| (group, status)).collect();
+            let reports = self.reports(ReportScope::All, deadline).await;
             let state = self.catalog_state();
             let name = |group: RaftGroupId| match state.position(group) {
                 _ if group == RaftGroupId::CATALOG => "the catalog".to_owned(),
                 Some(position) => format!("cohort {position}"),
                 None => "invalid target cohort".to_owned(),
             };
-            let why = match needed(&state, host, &led) {
+            let why = match needed(&state, host, &reports) {
                 None => return Ok(()),
-                Some(Needed::NoLeader(_) | Needed::Changing(_)) if Instant::now() < until => {
+                Some(Needed::NoLeader(_) | Needed::Changing(_) | Needed::Unresponsive(..))
+                    if Instant::now() < until =>
+                {
                     tokio::time::sleep(LOOK_AGAIN).await;
                     continue;
                 }
@@ -66,6 +68,11 @@ impl PeerState {
                 Some(Needed::Changing(group)) => {
                     format!("{} is changing its voters, and may need this host: retry shortly", name(group))
                 }
+                Some(Needed::Unresponsive(group, other)) => format!(
+                    "{} would have no majority, because host {other} is not responding: restart or \
+                     replace that host first",
+                    name(group)
+                ),
                 Some(Needed::Filling(group, lost)) => format!(
                     "{} would have no majority, because {} was restarted with an empty directory and is \
                      still copying its data: wait until `skein status` shows no lag, or restart the \
@@ -80,8 +87,8 @@ impl PeerState {
 }
 
 /// Returns the reason, if any, that a host's directory is still needed. Covers only the cases that
-/// the catalog cannot detect. `led` holds the leaders' reports.
-fn needed(state: &CatalogState, host: HostId, led: &BTreeMap<RaftGroupId, LedStatus>) -> Option<Needed> {
+/// the catalog cannot detect.
+fn needed(state: &CatalogState, host: HostId, reports: &Reports) -> Option<Needed> {
     if !state.members.contains_key(&host) {
         return None;
     }
@@ -90,7 +97,7 @@ fn needed(state: &CatalogState, host: HostId, led: &BTreeMap<RaftGroupId, LedSta
     let shared = state.known_groups().filter(|it| it.begun && it.hosts.contains(&host) && 1 < it.hosts.len());
     let groups: Vec<RaftGroupId> = shared.map(|it| it.group).chain([RaftGroupId::CATALOG]).collect();
     groups.into_iter().find_map(|group| {
-        let Some(status) = led.get(&group) else {
+        let Some((_, status)) = reports.led.get(&group) else {
             // No leader has reported on this group, so treat the host as needed if it may be a
             // voter. This also applies to the catalog's group: a missing report does not prove that
             // the catalog is leaderless, so the command to forget the host could still succeed.
@@ -99,23 +106,29 @@ fn needed(state: &CatalogState, host: HostId, led: &BTreeMap<RaftGroupId, LedSta
             return may_vote.then_some(Needed::NoLeader(group));
         };
         let voters = || status.replicas.iter().filter(|replica| replica.votes);
-        let others = || voters().filter(|replica| replica.host != host);
-        // While a replica is being rebuilt, the old replica on the same host is still listed as a
-        // voter but does not respond, so count it as lost.
-        let rebuilt = |host| status.replicas.iter().any(|it| it.host == host && !it.votes);
-        let (stay, lost): (Vec<_>, Vec<_>) = others().partition(|replica| {
-            state.members.get(&replica.host) == Some(&replica.store) && !rebuilt(replica.host)
-        });
-        let decides = voters().count() < 2 * stay.len();
-        let lost: BTreeSet<HostId> = lost.iter().map(|replica| replica.host).collect();
-        let filling = (!decides && !lost.is_empty()).then_some(Needed::Filling(group, lost));
-        filling.or(status.changing.then_some(Needed::Changing(group)))
+        let (mut responding, mut lost, mut silent) = (0, BTreeSet::new(), None);
+        for replica in voters().filter(|replica| replica.host != host) {
+            if !status.is_intact_voter(replica, &state.members) {
+                lost.insert(replica.host);
+            } else if replica.lag.is_none() || reports.unresponsive.contains(&replica.host) {
+                silent = Some(replica.host);
+            } else {
+                responding += 1;
+            }
+        }
+        let lacks_quorum = 2 * responding <= voters().count();
+        match silent {
+            _ if lacks_quorum && !lost.is_empty() => Some(Needed::Filling(group, lost)),
+            Some(other) if lacks_quorum => Some(Needed::Unresponsive(group, other)),
+            _ => status.changing.then_some(Needed::Changing(group)),
+        }
     })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::rules::wire::LedStatus;
     use skein_api::status::ReplicaStatus;
     use skein_catalog::fixtures::state_of;
     use skein_model::StoreId;
@@ -144,8 +157,23 @@ mod tests {
 
     /// Combines the given cohort reports with a catalog report that does not block forgetting a
     /// host.
-    fn leaders<const N: usize>(cohorts: [(RaftGroupId, LedStatus); N]) -> BTreeMap<RaftGroupId, LedStatus> {
-        cohorts.into_iter().chain([led(RaftGroupId::CATALOG, &[(1, 101)])]).collect()
+    fn leaders<const N: usize>(cohorts: [(RaftGroupId, LedStatus); N]) -> Reports {
+        let groups = cohorts.into_iter().chain([led(RaftGroupId::CATALOG, &[(1, 101)])]);
+        Reports { led: groups.map(|(group, it)| (group, (HostId(1), it))).collect(), ..Reports::default() }
+    }
+
+    #[test]
+    fn only_voters_that_respond_count_towards_the_remaining_quorum() {
+        let mut state = state_of(&[&[1, 2, 3, 4, 5]]);
+        let group = state.cohorts[0].group;
+        state.cohorts[0].opened = true;
+        let mut reports = leaders([led(group, &[1, 2, 3, 4, 5].map(|host| (host, 100 + host)))]);
+        reports.unresponsive.insert(HostId(4));
+        assert_eq!(needed(&state, HostId(2), &reports), None);
+        // Host 5 responds to this peer, but not to its leader.
+        reports.led.get_mut(&group).unwrap().1.replicas[4].lag = None;
+        assert_eq!(needed(&state, HostId(2), &reports), Some(Needed::Unresponsive(group, HostId(5))));
+        assert_eq!(needed(&state, HostId(5), &reports), None);
     }
 
     #[test]
@@ -165,7 +193,7 @@ mod tests {
         assert_eq!(needed(&state, HostId(3), &all), None);
         // Host 2 is also needed while host 3's replica is being rebuilt in the same directory.
         let mut rebuilt = leaders([led(group, &[(1, 101), (2, 102), (3, 203), (3, 203)])]);
-        rebuilt.get_mut(&group).unwrap().replicas[3].votes = false;
+        rebuilt.led.get_mut(&group).unwrap().1.replicas[3].votes = false;
         assert!(needed(&state, HostId(2), &rebuilt).is_some());
         let filled = leaders([led(group, &[(1, 101), (2, 102), (3, 203)])]);
         assert_eq!(needed(&state, HostId(2), &filled), None);
@@ -176,10 +204,13 @@ mod tests {
         let mut state = state_of(&[&[1, 2, 3], &[1]]);
         let group = state.cohorts[0].group;
         assert_eq!(needed(&state, HostId(2), &leaders([])), None, "it has not begun");
-        assert_eq!(needed(&state, HostId(2), &BTreeMap::new()), Some(Needed::NoLeader(RaftGroupId::CATALOG)));
+        assert_eq!(
+            needed(&state, HostId(2), &Reports::default()),
+            Some(Needed::NoLeader(RaftGroupId::CATALOG))
+        );
         state.cohorts.iter_mut().for_each(|facts| facts.opened = true);
-        assert_eq!(needed(&state, HostId(2), &BTreeMap::new()), Some(Needed::NoLeader(group)));
-        assert_eq!(needed(&state, HostId(9), &BTreeMap::new()), None, "the host is unknown");
+        assert_eq!(needed(&state, HostId(2), &Reports::default()), Some(Needed::NoLeader(group)));
+        assert_eq!(needed(&state, HostId(9), &Reports::default()), None, "the host is unknown");
     }
 
     #[test]
@@ -189,7 +220,7 @@ mod tests {
         state.cohorts[0].opened = true;
         // Both the lost and the rebuilt replica of host 3 are voters.
         let mut joint = leaders([led(group, &[(1, 101), (2, 102), (3, 103), (3, 103)])]);
-        joint.get_mut(&group).unwrap().changing = true;
+        joint.led.get_mut(&group).unwrap().1.changing = true;
         assert_eq!(needed(&state, HostId(2), &joint), Some(Needed::Changing(group)));
     }
 }

@@ -247,7 +247,13 @@ impl Monitor {
         metrics::gauge!("skein_copy_bytes_per_second").set(sum(|copy| copy.bytes_per_second.unwrap_or(0)));
         let rows: u64 = led.iter().map(|it| it.rows).sum();
         metrics::gauge!("skein_rows_led").set(rows as f64);
-        let lag = led.iter().flat_map(|it| &it.replicas).filter_map(|it| it.lag).max().unwrap_or(0);
+        // Unlike the reports, this includes the last known lag of unresponsive voters.
+        let groups =
+            replicas.iter().map(|(_, cohort)| cohort.status()).chain([peer.catalog.group().status()]);
+        let lag = groups
+            .filter(|it| it.leading && it.led)
+            .filter_map(|it| it.members.iter().filter_map(|member| it.lag(member)).max())
+            .fold(0, u64::max);
         metrics::gauge!("skein_replica_lag_entries").set(lag as f64);
     }
 }

@@ -5,10 +5,11 @@ use crate::peer::reports::ReportScope;
 use crate::rules::progress::{of_import, of_move};
 use crate::rules::wire::LedStatus;
 use futures_util::future::BoxFuture;
-use skein_api::alerts::Alert;
+use skein_api::alerts::{Alert, AlertKind};
 use skein_api::operating::is_leader_changing;
 use skein_api::status::{
-    CatalogMember, CatalogStatus, CellStatus, CohortStatus, Health, PeerStatus, ReportedAlert, ReshardStatus,
+    CatalogMember, CatalogStatus, CellStatus, CohortStatus, Health, PeerStatus, ReplicaStatus, ReportedAlert,
+    ReshardStatus,
 };
 use skein_catalog::state::resharding::ReshardPhase;
 use skein_model::{Cohort, HostId, RaftGroupId, StoreId};
@@ -44,7 +45,10 @@ impl Monitor {
             let timeout = LEADER_CHANGE_TIMEOUT.min(deadline.saturating_duration_since(began) / 2);
             loop {
                 let status = self.collect_status(ReportScope::All, deadline, Duration::ZERO).await;
-                if timeout < began.elapsed() + LEADER_POLL_INTERVAL || !is_leader_changing(&status) {
+                // A new leader may not have heard from all of its followers yet.
+                let is_settling = is_leader_changing(&status)
+                    || status.peers.iter().any(|it| it.unresponsive && it.connected);
+                if timeout < began.elapsed() + LEADER_POLL_INTERVAL || !is_settling {
                     return status;
                 }
                 tokio::time::sleep(LEADER_POLL_INTERVAL).await;
@@ -137,11 +141,22 @@ impl Monitor {
                     }
                 })
                 .collect();
+            let mut unresponsive = reports.unresponsive.clone();
+            let serving = cohorts.iter().map(|it| it.group).chain([RaftGroupId::CATALOG]);
+            for (_, status) in serving.filter_map(|group| led.get(&group)) {
+                let silent =
+                    |it: &&ReplicaStatus| it.lag.is_none() && status.is_intact_voter(it, &state.members);
+                unresponsive.extend(status.replicas.iter().filter(silent).map(|it| it.host));
+            }
+            // An isolated replica cannot tell that the other replicas still have a leader.
+            let is_refuted = |kind: AlertKind, subject: &str| {
+                kind == AlertKind::NoMajority && led.keys().any(|group| state.group_name(*group) == subject)
+            };
             let mut peers = self.peers();
             for peer in &mut peers {
                 let led = cohorts.iter().filter(|cohort| cohort.leader == Some(peer.host));
                 let leads = led.map(|cohort| cohort.group).collect::<BTreeSet<_>>().len();
-                peer.unresponsive = reports.unresponsive.contains(&peer.host);
+                peer.unresponsive = unresponsive.contains(&peer.host);
                 peer.leads = u32::try_from(leads).unwrap_or(u32::MAX);
             }
             CellStatus {
@@ -150,6 +165,7 @@ impl Monitor {
                 alerts: reports
                     .alerts
                     .iter()
+                    .filter(|((kind, subject), _)| !is_refuted(*kind, subject))
                     .map(|((kind, subject), (host, detail))| ReportedAlert {
                         alert: Alert { kind: *kind, subject: subject.clone(), detail: detail.clone() },
                         reported_by: *host,

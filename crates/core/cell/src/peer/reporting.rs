@@ -51,11 +51,12 @@ impl PeerState {
 
 /// The status fields common to all Raft groups.
 fn led_status(group: RaftGroupId, status: &RaftGroupStatus) -> LedStatus {
+    let responds = |member: &MemberStatus| member.silent.is_some_and(|it| it <= ASK_WITHIN);
     let replica = |member: &MemberStatus| ReplicaStatus {
         host: member.replica.host,
         store: member.replica.store,
         votes: member.voter,
-        lag: status.lag(member),
+        lag: status.lag(member).filter(|_| !member.voter || responds(member)),
         copy: member.snapshot.as_ref().map(copy_status),
     };
     LedStatus {
@@ -81,7 +82,8 @@ fn copy_status(progress: &SnapshotProgress) -> CopyStatus {
     }
 }
 
-/// The timeout for reports from other peers. Late reports are omitted.
+/// The timeout for reports from other peers. Late reports are omitted. A voter that has not
+/// responded to its leader for this long is also reported as unresponsive.
 const ASK_WITHIN: Duration = Duration::from_millis(1500);
 
 impl PeerState {
@@ -118,12 +120,14 @@ impl PeerState {
         let connected: BTreeSet<HostId> =
             self.client.connected().into_iter().map(|peer| peer.identity.host).collect();
         let (mut hosts, down) = (state.hosts_that_may_lead(), self.check_results.unreachable());
-        hosts.retain(|host| connected.contains(host) || scope == ReportScope::All && !down.contains(host));
-        let asked = hosts.iter().filter(|host| **host != self.me().host).map(|host| async {
-            let response = self.client.request(*host, Service::Status, Bytes::new(), deadline);
-            let response = tokio::time::timeout_at(deadline, response).await.ok()?.ok()?;
-            Some((*host, wire::decode::<HostReport>("status", &response).ok()?))
-        });
+        hosts.retain(|host| connected.contains(host) || scope == ReportScope::All);
+        let may_respond = |host: &&HostId| connected.contains(host) || !down.contains(host);
+        let asked =
+            hosts.iter().filter(may_respond).filter(|host| **host != self.me().host).map(|host| async {
+                let response = self.client.request(*host, Service::Status, Bytes::new(), deadline);
+                let response = tokio::time::timeout_at(deadline, response).await.ok()?.ok()?;
+                Some((*host, wire::decode::<HostReport>("status", &response).ok()?))
+            });
         let collected = futures_util::future::join_all(asked);
         let (collected, ()) =
             futures_util::future::join(collected, self.catalog.look_for_leader(deadline)).await;

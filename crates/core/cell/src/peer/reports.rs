@@ -2,7 +2,8 @@
 
 use crate::rules::wire::LedStatus;
 use skein_api::alerts::AlertKind;
-use skein_model::{HostId, RaftGroupId};
+use skein_api::status::ReplicaStatus;
+use skein_model::{HostId, RaftGroupId, StoreId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use tokio::time::Instant;
@@ -15,8 +16,8 @@ pub(crate) type LeaderReports = (Instant, ReportScope, Arc<Reports>);
 pub(crate) enum ReportScope {
     /// Only the connected hosts. For polls by every peer, which would otherwise connect all pairs.
     Connected,
-    /// Also the other hosts, unless they are known to be down. Idle connections are closed, so the
-    /// absence of a connection says nothing about a host.
+    /// Also the other hosts. Idle connections are closed, so the absence of a connection says
+    /// nothing about a host.
     All,
 }
 
@@ -27,6 +28,19 @@ pub(crate) struct Reports {
     pub(crate) led: BTreeMap<RaftGroupId, (HostId, LedStatus)>,
     /// All alerts, each with a reporting peer and the alert message.
     pub(crate) alerts: BTreeMap<(AlertKind, String), (HostId, String)>,
-    /// The peers that were asked, but did not respond in time.
+    /// The hosts in the scope that did not respond in time, or are known to be down.
     pub(crate) unresponsive: BTreeSet<HostId>,
+}
+
+impl LedStatus {
+    /// Whether a replica votes and still has its data. A lost replica remains a voter until its
+    /// successor on the same host has been promoted. `stores` lists the hosts' current directories.
+    pub(crate) fn is_intact_voter(
+        &self,
+        replica: &ReplicaStatus,
+        stores: &BTreeMap<HostId, StoreId>,
+    ) -> bool {
+        stores.get(&replica.host) == Some(&replica.store)
+            && self.replicas.iter().all(|it| it.host != replica.host || it.votes)
+    }
 }

@@ -490,3 +490,15 @@ fn a_peer_that_has_just_frozen_fails_the_check() {
     assert!(code == 1 && !text.contains("Can tolerate"), "{text}");
     within(|| (checked(&first.server).0 == 0).then_some(()));
 }
+
+#[test]
+fn a_voter_cannot_be_revoked_while_the_quorum_needs_it() {
+    let ground = Ground::new();
+    let [first, _second, third] = ground.cell_of_three(&[]);
+    third.command(&["drain", "--wait"]);
+    third.server.kill();
+    let output = run(&["forget", SECOND, "--revoke", "--yes", "--url", &first.server.admin_url()]);
+    assert!(!output.status.success() && said(&output).contains("is not responding"), "{output:?}");
+    first.put("/table/0x1?key=a", "1");
+    first.command(&["forget", THIRD, "--revoke", "--yes"]);
+}

@@ -43,9 +43,13 @@ fn acknowledges(server: &Server, key: &str) -> bool {
     sent.is_ok() && connection.reply_to("PUT").is_some_and(|reply| reply.status == 200)
 }
 
+fn status(server: &Server) -> Value {
+    ask(&server.admin, "GET", "/admin/status", &[], b"").json()
+}
+
 /// The leader of the cohort, as seen by a peer.
 fn leader(server: &Server) -> Value {
-    ask(&server.admin, "GET", "/admin/status", &[], b"").json()["cohorts"][0]["leader"].clone()
+    status(server)["cohorts"][0]["leader"].clone()
 }
 
 #[test]
@@ -84,4 +88,30 @@ fn a_connected_majority_goes_on_though_the_old_leader_reaches_one_of_it() {
     // The old leader is now a follower, and has the writes that it missed.
     let old = peers[old].as_ref().unwrap();
     within(|| (ask(&old.http, "GET", &format!("/table/1?key=cut{a}"), &[], b"").status == 200).then_some(()));
+}
+
+#[test]
+#[ignore = "takes ten seconds or more; .ci/run includes it"]
+fn a_follower_that_is_partitioned_from_its_leader_counts_as_one_failed_voter() {
+    let Some(nets) = or_skip("namespaces", Nets::new(4)) else { return };
+    let root = tempfile::tempdir().unwrap();
+    let [first, _second, follower, observer] = [0, 1, 2, 3].map(|peer| start(&nets, peer, &root));
+    let atlas = json!([{ "hosts": [host(0), host(1), host(2)] }]).to_string();
+    within(|| (ask(&first.http, "PUT", "/atlas", &[], atlas.as_bytes()).status == 200).then_some(()));
+    within(|| (status(&observer)["mayFail"] == 1).then_some(()));
+    for peer in [0, 1] {
+        nets.lose(2, peer, true);
+        nets.lose(peer, 2, true);
+    }
+    within(|| (follower.metric("skein_alerts{name=\"no-majority\"}") == 2.0).then_some(()));
+    // The observer still reaches all voters, so only the leaders can tell it about the fault.
+    within(|| {
+        let status = status(&observer);
+        let is_available = !status["problems"].to_string().contains("no-majority");
+        (is_available && status["peers"][2]["unresponsive"] == true).then_some(())
+    });
+    let refused =
+        ask(&observer.admin, "POST", &format!("/admin/forget?host={}&revoke=true", host(1)), &[], b"");
+    assert_eq!(refused.status, 409, "{}", refused.text());
+    within(|| acknowledges(&observer, "after").then_some(()));
 }

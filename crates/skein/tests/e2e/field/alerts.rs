@@ -360,6 +360,10 @@ fn the_rules_about_peers_fire_when_peers_are_killed() {
     let ground = Ground::new();
     let dead_seed = "0xBAD=127.0.0.1:1";
     let [first, second, third] = ground.cell_of_three(&["--hail", dead_seed]);
+    // A slow start raises alerts, which are cleared only by the next health check.
+    first.put("/table/0x1?key=a", "1");
+    within(|| (ready(&first.server).0 == 200).then_some(()));
+    first.server.clears("not-serving");
     let prometheus = Prometheus::start(&ground, &[&first, &second, &third]);
     let metrics = || ask(&first.server.admin, "GET", "/metrics", &[], b"").text().to_owned();
     let mut rules = rules();

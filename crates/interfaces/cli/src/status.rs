@@ -139,7 +139,7 @@ fn render(status: &CellStatus) -> String {
     };
     let waiting = without_catalog(status);
     if !waiting.is_empty() {
-        let _ = writeln!(text, "the catalog is still being copied to {}", labels.list(&waiting));
+        let _ = writeln!(text, "the catalog has no voting replica on {}", labels.list(&waiting));
     }
     if let Some(version) = catalog.cell_version {
         let _ = writeln!(text, "cell version {version}");

@@ -8,6 +8,7 @@
 //!
 //! [`Refusal::LastCopies`]: skein_catalog::Refusal::LastCopies
 
+use crate::peer::reporting::ASK_WITHIN;
 use crate::peer::reports::{ReportScope, Reports};
 use crate::peer::state::PeerState;
 use skein_catalog::{CatalogError, CatalogState};
@@ -31,6 +32,8 @@ enum Needed {
     Filling(RaftGroupId, BTreeSet<HostId>),
     /// The group would lose its majority, because this other voter does not respond.
     Unresponsive(RaftGroupId, HostId),
+    /// The remaining voters respond, but none of them can reach a majority.
+    Partitioned(RaftGroupId),
     /// The group's configuration is joint or uncommitted, so it may still need its old voters.
     Changing(RaftGroupId),
 }
@@ -42,8 +45,12 @@ impl PeerState {
     ///
     /// [`CatalogError::StillNeeded`] if the directory is still needed.
     pub(crate) async fn check_not_needed(&self, host: HostId, deadline: Instant) -> Result<(), CatalogError> {
-        let until = deadline.min(Instant::now() + ELECTED_WITHIN);
+        let began = Instant::now();
+        let until = deadline.min(began + ELECTED_WITHIN);
         loop {
+            // Earlier reports may rest on responses that precede this request. They are not enough
+            // to remove a voter that is still running.
+            let is_fresh = ASK_WITHIN <= began.elapsed();
             let reports = self.reports(ReportScope::All, deadline).await;
             let state = self.catalog_state();
             let name = |group: RaftGroupId| match state.position(group) {
@@ -52,10 +59,12 @@ impl PeerState {
                 None => "invalid target cohort".to_owned(),
             };
             let why = match needed(&state, host, &reports) {
-                None => return Ok(()),
-                Some(Needed::NoLeader(_) | Needed::Changing(_) | Needed::Unresponsive(..))
-                    if Instant::now() < until =>
-                {
+                None if is_fresh || !is_live_voter(host, &reports) => return Ok(()),
+                None => {
+                    tokio::time::sleep_until(began + ASK_WITHIN).await;
+                    continue;
+                }
+                Some(needed) if !matches!(needed, Needed::Filling(..)) && Instant::now() < until => {
                     tokio::time::sleep(LOOK_AGAIN).await;
                     continue;
                 }
@@ -73,10 +82,14 @@ impl PeerState {
                      replace that host first",
                     name(group)
                 ),
+                Some(Needed::Partitioned(group)) => format!(
+                    "{} would have no majority, because its other hosts cannot reach each other: repair \
+                     the network first",
+                    name(group)
+                ),
                 Some(Needed::Filling(group, lost)) => format!(
-                    "{} would have no majority, because {} was restarted with an empty directory and is \
-                     still copying its data: wait until `skein status` shows no lag, or restart the \
-                     host",
+                    "{} would have no majority, because the data of {} was lost and has not been rebuilt \
+                     yet: start or replace the missing hosts, and wait until `skein status` shows no lag",
                     name(group),
                     lost.iter().map(|host| format!("host {host}")).collect::<Vec<_>>().join(", ")
                 ),
@@ -84,6 +97,12 @@ impl PeerState {
             return Err(CatalogError::StillNeeded { host, why });
         }
     }
+}
+
+/// Whether the host votes in any group, and has recently responded to that group's leader.
+fn is_live_voter(host: HostId, reports: &Reports) -> bool {
+    let mut replicas = reports.led.values().flat_map(|(_, status)| &status.replicas);
+    replicas.any(|it| it.host == host && it.votes && it.lag.is_some())
 }
 
 /// Returns the reason, if any, that a host's directory is still needed. Covers only the cases that
@@ -106,20 +125,24 @@ fn needed(state: &CatalogState, host: HostId, reports: &Reports) -> Option<Neede
             return may_vote.then_some(Needed::NoLeader(group));
         };
         let voters = || status.replicas.iter().filter(|replica| replica.votes);
-        let (mut responding, mut lost, mut silent) = (0, BTreeSet::new(), None);
+        let (mut responding, mut lost, mut silent) = (Vec::new(), BTreeSet::new(), None);
         for replica in voters().filter(|replica| replica.host != host) {
             if !status.is_intact_voter(replica, &state.members) {
                 lost.insert(replica.host);
             } else if replica.lag.is_none() || reports.unresponsive.contains(&replica.host) {
                 silent = Some(replica.host);
             } else {
-                responding += 1;
+                responding.push(replica.host);
             }
         }
-        let lacks_quorum = 2 * responding <= voters().count();
+        let quorum = voters().count() / 2 + 1;
+        let is_cut = |a, b| reports.broken_links.iter().any(|it| *it == [a, b] || *it == [b, a]);
+        let could_lead = |a: &HostId| quorum <= responding.iter().filter(|b| !is_cut(*a, **b)).count();
+        let lacks_quorum = responding.len() < quorum;
         match silent {
             _ if lacks_quorum && !lost.is_empty() => Some(Needed::Filling(group, lost)),
             Some(other) if lacks_quorum => Some(Needed::Unresponsive(group, other)),
+            _ if !lacks_quorum && !responding.iter().any(could_lead) => Some(Needed::Partitioned(group)),
             _ => status.changing.then_some(Needed::Changing(group)),
         }
     })
@@ -174,6 +197,17 @@ mod tests {
         reports.led.get_mut(&group).unwrap().1.replicas[4].lag = None;
         assert_eq!(needed(&state, HostId(2), &reports), Some(Needed::Unresponsive(group, HostId(5))));
         assert_eq!(needed(&state, HostId(5), &reports), None);
+    }
+
+    #[test]
+    fn a_host_is_needed_while_it_connects_the_other_voters() {
+        let mut state = state_of(&[&[1, 2, 3]]);
+        let group = state.cohorts[0].group;
+        state.cohorts[0].opened = true;
+        let mut reports = leaders([led(group, &[(1, 101), (2, 102), (3, 103)])]);
+        reports.broken_links.push([HostId(2), HostId(3)]);
+        assert_eq!(needed(&state, HostId(1), &reports), Some(Needed::Partitioned(group)));
+        assert_eq!(needed(&state, HostId(2), &reports), None);
     }
 
     #[test]

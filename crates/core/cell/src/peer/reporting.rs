@@ -4,6 +4,7 @@ use crate::peer::reports::{ReportScope, Reports};
 use crate::peer::state::PeerState;
 use crate::rules::wire::{self, HostReport, ImportStatus, LedStatus, Service};
 use bytes::Bytes;
+use skein_api::alerts::AlertKind;
 use skein_api::status::{CopyStatus, ReplicaStatus};
 use skein_cohort::ownership::SliceImport;
 use skein_model::{HostId, RaftGroupId};
@@ -84,7 +85,7 @@ fn copy_status(progress: &SnapshotProgress) -> CopyStatus {
 
 /// The timeout for reports from other peers. Late reports are omitted. A voter that has not
 /// responded to its leader for this long is also reported as unresponsive.
-const ASK_WITHIN: Duration = Duration::from_millis(1500);
+pub(crate) const ASK_WITHIN: Duration = Duration::from_millis(1500);
 
 impl PeerState {
     /// Like [`PeerState::reports`], but may return reports that were requested up to `age` ago. A
@@ -141,6 +142,11 @@ impl PeerState {
                 }
             }
             for alert in report.alerts {
+                if alert.kind == AlertKind::PeerDown
+                    && let Ok(down) = alert.subject.parse()
+                {
+                    all.broken_links.push([host, down]);
+                }
                 all.alerts.insert((alert.kind, alert.subject), (host, alert.detail));
             }
         }

@@ -103,6 +103,10 @@ fn a_follower_that_is_partitioned_from_its_leader_counts_as_one_failed_voter() {
         nets.lose(2, peer, true);
         nets.lose(peer, 2, true);
     }
+    // The leaders have not noticed the partition yet.
+    let refused =
+        ask(&observer.admin, "POST", &format!("/admin/forget?host={}&revoke=true", host(1)), &[], b"");
+    assert_eq!(refused.status, 409, "{}", refused.text());
     within(|| (follower.metric("skein_alerts{name=\"no-majority\"}") == 2.0).then_some(()));
     // The observer still reaches all voters, so only the leaders can tell it about the fault.
     within(|| {
@@ -110,8 +114,5 @@ fn a_follower_that_is_partitioned_from_its_leader_counts_as_one_failed_voter() {
         let is_available = !status["problems"].to_string().contains("no-majority");
         (is_available && status["peers"][2]["unresponsive"] == true).then_some(())
     });
-    let refused =
-        ask(&observer.admin, "POST", &format!("/admin/forget?host={}&revoke=true", host(1)), &[], b"");
-    assert_eq!(refused.status, 409, "{}", refused.text());
     within(|| acknowledges(&observer, "after").then_some(()));
 }

@@ -8,6 +8,15 @@ use crate::alerts::Alert;
 use serde::{Deserialize, Serialize};
 use skein_model::{CellId, CellVersion, Cohort, HostId, RaftGroupId, StoreId, TxClock};
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+/// How long a peer may be silent before a status reports it as [unresponsive].
+///
+/// A status can therefore miss a more recent fault. Before approving the stop or removal of a
+/// voter, use a status that was requested at least this long after the operation began.
+///
+/// [unresponsive]: PeerStatus::unresponsive
+pub const UNRESPONSIVE_AFTER: Duration = Duration::from_millis(1500);
 
 /// The whole cell, as one peer sees it.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]

@@ -11,9 +11,9 @@ use crate::progress;
 use crate::signals::Stops;
 use crate::status::fetch;
 use http::{Method, StatusCode};
-use skein_api::operating::{voter_sets, working_peers};
+use skein_api::operating::{is_leader_changing, voter_sets, working_peers};
 use skein_api::peer_names::PeerLabels;
-use skein_api::status::{CellStatus, CohortStatus, Health};
+use skein_api::status::{CellStatus, CohortStatus, Health, UNRESPONSIVE_AFTER};
 use skein_model::HostId;
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -36,12 +36,14 @@ pub async fn drain(args: DrainArgs) -> Result<Exit, CliError> {
         return Ok(Exit::Done);
     }
     let mut stops = Stops::listen();
-    let deadline = Instant::now() + args.within.0;
+    let began = Instant::now();
     let spinner = progress::spinner("");
     loop {
+        let is_fresh = UNRESPONSIVE_AFTER <= began.elapsed();
         let status = fetch(&mut admin, &args.admin, what).await?;
         let (held, risk) = (Held::of(&status), QuorumRisk::of(&status));
-        if held.is_nothing() && risk.down.is_empty() && !risk.changing {
+        let looks_safe = held.is_nothing() && risk.down.is_empty() && !risk.changing;
+        if looks_safe && is_fresh {
             if risk.too_few_voters {
                 output::err(
                     "warning: a cohort or the catalog has fewer than three voting replicas, and will be \
@@ -67,7 +69,7 @@ pub async fn drain(args: DrainArgs) -> Result<Exit, CliError> {
             ));
         }
         let down = PeerLabels::new(&status.peers).list(&risk.down);
-        if deadline <= Instant::now() {
+        if !looks_safe && args.within.0 <= began.elapsed() {
             if !risk.down.is_empty() {
                 return Err(CliError::new(Exit::Failed, "stopping this peer would cause a loss of quorum")
                     .because(format!(
@@ -81,7 +83,7 @@ pub async fn drain(args: DrainArgs) -> Result<Exit, CliError> {
             }
             if risk.changing {
                 return Err(CliError::new(Exit::Failed, "stopping this peer could cause a loss of quorum")
-                    .because(format!("voters are still changing after {}", args.within))
+                    .because(format!("voters or leaders are still changing after {}", args.within))
                     .next("run this command again to continue waiting"));
             }
             return Err(CliError::new(
@@ -95,7 +97,8 @@ pub async fn drain(args: DrainArgs) -> Result<Exit, CliError> {
             ));
         }
         let text = match risk.down.is_empty() {
-            true if risk.changing => "waiting for a change of voters to commit".to_owned(),
+            true if looks_safe => "checking that the other voters respond".to_owned(),
+            true if risk.changing => "waiting for a change of voters or leaders".to_owned(),
             true => held.describe(),
             false => format!("waiting for {down} to return, because this peer is needed for a quorum"),
         };
@@ -247,8 +250,9 @@ struct QuorumRisk {
     down: BTreeSet<HostId>,
     /// Whether the peer votes in a group that is too small to tolerate losing any voter.
     too_few_voters: bool,
-    /// Whether any group is changing its voters. The status may omit the old voters, so this peer
-    /// may be needed even by a group that does not list it.
+    /// Whether any group is changing its voters or its leader. The status may omit the old voters,
+    /// so this peer may be needed even by a group that does not list it. Without a leader, it is
+    /// unknown whether the other voters can reach each other.
     changing: bool,
 }
 
@@ -259,7 +263,8 @@ impl QuorumRisk {
         for peer in status.peers.iter().filter(|it| it.draining) {
             up.remove(&peer.host);
         }
-        let mut risk = QuorumRisk { changing: groups.iter().any(|it| it.changing), ..QuorumRisk::default() };
+        let changing = groups.iter().any(|it| it.changing) || is_leader_changing(status);
+        let mut risk = QuorumRisk { changing, ..QuorumRisk::default() };
         for voters in groups.iter().filter(|voters| voters.hosts.contains(&status.host)) {
             let others = voters.hosts.iter().copied().filter(|host| *host != status.host);
             let (remaining, down): (Vec<HostId>, Vec<HostId>) =
@@ -402,6 +407,14 @@ mod tests {
         assert_eq!(risk(&five, &five), (vec![], false));
         assert_eq!(risk(&five[1..4], &five), (vec![], false));
         assert_eq!(risk(&five[..2], &five), (vec![], true));
+    }
+
+    #[test]
+    fn a_drain_waits_for_an_election() {
+        let mut status = status(json!([]), "0x2", &["0x1", "0x2", "0x3"]);
+        assert!(!QuorumRisk::of(&status).changing);
+        status.catalog.leader = None;
+        assert!(QuorumRisk::of(&status).changing);
     }
 
     #[test]

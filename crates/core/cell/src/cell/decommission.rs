@@ -8,9 +8,9 @@
 //!
 //! [`Refusal::LastCopies`]: skein_catalog::Refusal::LastCopies
 
-use crate::peer::reporting::ASK_WITHIN;
 use crate::peer::reports::{ReportScope, Reports};
 use crate::peer::state::PeerState;
+use skein_api::status::UNRESPONSIVE_AFTER;
 use skein_catalog::{CatalogError, CatalogState};
 use skein_model::{HostId, RaftGroupId};
 use std::collections::BTreeSet;
@@ -50,18 +50,13 @@ impl PeerState {
         loop {
             // Earlier reports may rest on responses that precede this request. They are not enough
             // to remove a voter that is still running.
-            let is_fresh = ASK_WITHIN <= began.elapsed();
+            let is_fresh = UNRESPONSIVE_AFTER <= began.elapsed();
             let reports = self.reports(ReportScope::All, deadline).await;
             let state = self.catalog_state();
-            let name = |group: RaftGroupId| match state.position(group) {
-                _ if group == RaftGroupId::CATALOG => "the catalog".to_owned(),
-                Some(position) => format!("cohort {position}"),
-                None => "invalid target cohort".to_owned(),
-            };
             let why = match needed(&state, host, &reports) {
                 None if is_fresh || !is_live_voter(host, &reports) => return Ok(()),
                 None => {
-                    tokio::time::sleep_until(began + ASK_WITHIN).await;
+                    tokio::time::sleep_until(began + UNRESPONSIVE_AFTER).await;
                     continue;
                 }
                 Some(needed) if !matches!(needed, Needed::Filling(..)) && Instant::now() < until => {
@@ -72,25 +67,28 @@ impl PeerState {
                     "{} has no leader that responds, so it may have no majority without this host: \
                      restart the host, or retry when `skein status` shows a leader; if most data \
                      directories are permanently lost, run `skein recover`",
-                    name(group)
+                    state.group_name(group)
                 ),
                 Some(Needed::Changing(group)) => {
-                    format!("{} is changing its voters, and may need this host: retry shortly", name(group))
+                    format!(
+                        "{} is changing its voters, and may need this host: retry shortly",
+                        state.group_name(group)
+                    )
                 }
                 Some(Needed::Unresponsive(group, other)) => format!(
                     "{} would have no majority, because host {other} is not responding: restart or \
                      replace that host first",
-                    name(group)
+                    state.group_name(group)
                 ),
                 Some(Needed::Partitioned(group)) => format!(
                     "{} would have no majority, because its other hosts cannot reach each other: repair \
                      the network first",
-                    name(group)
+                    state.group_name(group)
                 ),
                 Some(Needed::Filling(group, lost)) => format!(
                     "{} would have no majority, because the data of {} was lost and has not been rebuilt \
                      yet: start or replace the missing hosts, and wait until `skein status` shows no lag",
-                    name(group),
+                    state.group_name(group),
                     lost.iter().map(|host| format!("host {host}")).collect::<Vec<_>>().join(", ")
                 ),
             };

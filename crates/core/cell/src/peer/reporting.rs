@@ -5,7 +5,7 @@ use crate::peer::state::PeerState;
 use crate::rules::wire::{self, HostReport, ImportStatus, LedStatus, Service};
 use bytes::Bytes;
 use skein_api::alerts::AlertKind;
-use skein_api::status::{CopyStatus, ReplicaStatus};
+use skein_api::status::{CopyStatus, ReplicaStatus, UNRESPONSIVE_AFTER};
 use skein_cohort::ownership::SliceImport;
 use skein_model::{HostId, RaftGroupId};
 use skein_raft::{MemberStatus, RaftGroupStatus, SnapshotProgress};
@@ -52,7 +52,7 @@ impl PeerState {
 
 /// The status fields common to all Raft groups.
 fn led_status(group: RaftGroupId, status: &RaftGroupStatus) -> LedStatus {
-    let responds = |member: &MemberStatus| member.silent.is_some_and(|it| it <= ASK_WITHIN);
+    let responds = |member: &MemberStatus| member.silent.is_some_and(|it| it <= UNRESPONSIVE_AFTER);
     let replica = |member: &MemberStatus| ReplicaStatus {
         host: member.replica.host,
         store: member.replica.store,
@@ -83,10 +83,6 @@ fn copy_status(progress: &SnapshotProgress) -> CopyStatus {
     }
 }
 
-/// The timeout for reports from other peers. Late reports are omitted. A voter that has not
-/// responded to its leader for this long is also reported as unresponsive.
-pub(crate) const ASK_WITHIN: Duration = Duration::from_millis(1500);
-
 impl PeerState {
     /// Like [`PeerState::reports`], but may return reports that were requested up to `age` ago. A
     /// caller waits for a request that is already in progress, so many concurrent callers cause two
@@ -114,9 +110,9 @@ impl PeerState {
     }
 
     /// Collects reports from the hosts of the cohorts. If two peers claim to lead a group, the
-    /// later term wins. Also looks for the catalog leader.
+    /// later term wins. Late reports are omitted. Also looks for the catalog leader.
     pub(crate) async fn reports(&self, scope: ReportScope, deadline: Instant) -> Reports {
-        let deadline = deadline.min(Instant::now() + ASK_WITHIN);
+        let deadline = deadline.min(Instant::now() + UNRESPONSIVE_AFTER);
         let state = self.catalog_state();
         let connected: BTreeSet<HostId> =
             self.client.connected().into_iter().map(|peer| peer.identity.host).collect();

@@ -253,10 +253,7 @@ fn sizes_and_the_row_estimate_are_within_a_fifth() {
                 && (200_000..900_000).contains(&places),
             "{tables}"
         );
-        within(|| {
-            (ask(&server.admin, "GET", "/admin/status", &[], b"").json()["cohorts"][0]["rows"] == 2003)
-                .then_some(())
-        });
+        within(|| (server.status()["cohorts"][0]["rows"] == 2003).then_some(()));
         server.stop();
         server = Server::solo(dir.path());
     }

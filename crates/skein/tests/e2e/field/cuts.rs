@@ -3,7 +3,7 @@
 use crate::support::nets::Nets;
 use crate::support::start::{Refused, Starting};
 use crate::support::wire::{Connection, ask, head};
-use crate::support::{Server, within, without_settings};
+use crate::support::{Server, run, said, within, without_settings};
 use serde_json::{Value, json};
 use skein_testkit::or_skip;
 use std::time::{Duration, Instant};
@@ -43,13 +43,9 @@ fn acknowledges(server: &Server, key: &str) -> bool {
     sent.is_ok() && connection.reply_to("PUT").is_some_and(|reply| reply.status == 200)
 }
 
-fn status(server: &Server) -> Value {
-    ask(&server.admin, "GET", "/admin/status", &[], b"").json()
-}
-
 /// The leader of the cohort, as seen by a peer.
 fn leader(server: &Server) -> Value {
-    status(server)["cohorts"][0]["leader"].clone()
+    server.status()["cohorts"][0]["leader"].clone()
 }
 
 #[test]
@@ -98,7 +94,7 @@ fn a_follower_that_is_partitioned_from_its_leader_counts_as_one_failed_voter() {
     let [first, _second, follower, observer] = [0, 1, 2, 3].map(|peer| start(&nets, peer, &root));
     let atlas = json!([{ "hosts": [host(0), host(1), host(2)] }]).to_string();
     within(|| (ask(&first.http, "PUT", "/atlas", &[], atlas.as_bytes()).status == 200).then_some(()));
-    within(|| (status(&observer)["mayFail"] == 1).then_some(()));
+    within(|| (observer.status()["mayFail"] == 1).then_some(()));
     for peer in [0, 1] {
         nets.lose(2, peer, true);
         nets.lose(peer, 2, true);
@@ -110,9 +106,27 @@ fn a_follower_that_is_partitioned_from_its_leader_counts_as_one_failed_voter() {
     within(|| (follower.metric("skein_alerts{name=\"no-majority\"}") == 2.0).then_some(()));
     // The observer still reaches all voters, so only the leaders can tell it about the fault.
     within(|| {
-        let status = status(&observer);
+        let status = observer.status();
         let is_available = !status["problems"].to_string().contains("no-majority");
         (is_available && status["peers"][2]["unresponsive"] == true).then_some(())
     });
     within(|| acknowledges(&observer, "after").then_some(()));
+}
+
+#[test]
+fn a_drain_does_not_approve_stopping_the_only_peer_that_reaches_both_others() {
+    let Some(nets) = or_skip("namespaces", Nets::new(3)) else { return };
+    let root = tempfile::tempdir().unwrap();
+    let [first, _second, bridge] = [0, 1, 2].map(|peer| start(&nets, peer, &root));
+    let atlas = json!([{ "hosts": [host(0), host(1), host(2)] }]).to_string();
+    within(|| (ask(&first.http, "PUT", "/atlas", &[], atlas.as_bytes()).status == 200).then_some(()));
+    within(|| (bridge.status()["mayFail"] == 1).then_some(()));
+    let drain = |timeout: &str| run(&["drain", "--wait", "--timeout", timeout, "--url", &bridge.admin_url()]);
+    let output = drain("1m");
+    assert!(output.status.success(), "{output:?}");
+    nets.lose(0, 1, true);
+    nets.lose(1, 0, true);
+    // The leaders have not noticed the partition yet.
+    let output = drain("1s");
+    assert!(!output.status.success() && said(&output).contains("loss of quorum"), "{output:?}");
 }

@@ -115,6 +115,11 @@ impl Server {
         format!("http://{}", self.admin)
     }
 
+    /// The status of the cell, as this server sees it.
+    pub fn status(&self) -> serde_json::Value {
+        wire::ask(&self.admin, "GET", "/admin/status", &[], b"").json()
+    }
+
     /// Returns a metric value. `name` includes any labels. A counter does not exist until it is
     /// first incremented.
     pub fn metric(&self, name: &str) -> f64 {

@@ -147,7 +147,7 @@ impl Peer {
     }
 
     pub fn status(&self) -> Value {
-        ask(&self.server.admin, "GET", "/admin/status", &[], b"").json()
+        self.server.status()
     }
 
     /// Writes `rows` 100-byte rows to table 0x2, using maximum-size batches.

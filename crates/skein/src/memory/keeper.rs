@@ -117,6 +117,7 @@ pub async fn keep(split: Split, log_cache: u64, cell: Cell) {
     let mut let_go = false;
     metrics::gauge!("skein_memory_budget_bytes").set(split.budget as f64);
     let mut retains = true;
+    skein_allocator::retain_freed_pages(retains);
     loop {
         let room_needed = if retains { RETAINS_FROM } else { 2 * RETAINS_FROM };
         if retains != (room_needed <= seen.over_and_under(split.budget).1) {

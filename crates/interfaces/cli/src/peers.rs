@@ -368,8 +368,10 @@ mod tests {
     }
 
     fn cohort(index: usize, leader: &str, hosts: &[&str]) -> serde_json::Value {
+        let replicas: Vec<_> =
+            hosts.iter().map(|host| json!({"host": host, "store": "1", "votes": true})).collect();
         json!({"index": index, "group": index + 1, "state": "settled", "origin": hosts, "target": hosts,
-            "leader": leader, "preferred": null, "term": 1, "committed": 1, "replicas": [], "bytes": 1,
+            "leader": leader, "preferred": null, "term": 1, "committed": 1, "replicas": replicas, "bytes": 1,
             "moving": null, "failure": null})
     }
 

@@ -134,7 +134,8 @@ impl VoterSet {
     }
 }
 
-/// The voters of each cohort, followed by those of the catalog.
+/// The voters of each cohort, then those of the catalog, and then the other host sets that a move
+/// or resharding depends on. Target hosts may take over at any time, even if one of them is down.
 pub fn voter_sets(status: &CellStatus) -> Vec<VoterSet> {
     let stores: BTreeMap<_, _> = status.peers.iter().filter_map(|it| Some((it.host, it.store?))).collect();
     // A lost replica remains a voter until its successor on the same host has been promoted.
@@ -156,7 +157,13 @@ pub fn voter_sets(status: &CellStatus) -> Vec<VoterSet> {
         catching_up: members.iter().filter(|it| it.votes == Some(false)).map(|it| it.host).collect(),
         changing: status.catalog.voters_changing,
     };
-    cohorts.chain([catalog]).collect()
+    let mut sets: Vec<_> = cohorts.chain([catalog]).collect();
+    let targets = status.cohorts.iter().filter(|it| it.target != it.origin).map(|it| &it.target);
+    let sources = status.resharding.as_ref().map_or(&[][..], |it| &it.from);
+    for hosts in targets.chain(sources) {
+        sets.push(VoterSet { hosts: hosts.clone(), catching_up: BTreeSet::new(), changing: false });
+    }
+    sets
 }
 
 /// Whether a peer shows signs of a failure, which gossip takes a few seconds to confirm. Only the
@@ -455,6 +462,21 @@ mod tests {
             diagnose(&cohort).summary,
             "Healthy. Voters are changing; cannot tolerate the loss of a peer yet."
         );
+    }
+
+    #[test]
+    fn both_sides_of_a_move_or_resharding_need_a_quorum() {
+        let (mut status, others) = (status(&[&[1, 2, 3]]), BTreeSet::from([3, 4, 5].map(HostId)));
+        status.peers[4].health = Health::Down;
+        assert_eq!(diagnose(&status).may_fail, Some(1));
+
+        let mut moving = status.clone();
+        moving.cohorts[0].target = others.clone();
+        assert_eq!(diagnose(&moving).may_fail, Some(0));
+
+        let change = json!({"from": [others], "to": [], "slices": 1, "moved": 1, "cancelled": false});
+        status.resharding = serde_json::from_value(change).unwrap();
+        assert_eq!(diagnose(&status).may_fail, Some(0));
     }
 
     #[test]

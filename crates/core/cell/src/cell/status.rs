@@ -142,8 +142,7 @@ impl Monitor {
                 })
                 .collect();
             let mut unresponsive = reports.unresponsive.clone();
-            let serving = cohorts.iter().map(|it| it.group).chain([RaftGroupId::CATALOG]);
-            for (_, status) in serving.filter_map(|group| led.get(&group)) {
+            for (_, status) in state.begun_groups().iter().filter_map(|(group, _)| led.get(group)) {
                 let silent =
                     |it: &&ReplicaStatus| it.lag.is_none() && status.is_intact_voter(it, &state.members);
                 unresponsive.extend(status.replicas.iter().filter(silent).map(|it| it.host));

@@ -41,6 +41,11 @@ pub async fn drain(args: DrainArgs) -> Result<Exit, CliError> {
     loop {
         let is_fresh = UNRESPONSIVE_AFTER <= began.elapsed();
         let status = fetch(&mut admin, &args.admin, what).await?;
+        if !status.peers.iter().any(|it| it.is_me && it.draining) {
+            return Err(CliError::new(Exit::Failed, "the peer is no longer draining")
+                .because("`skein rejoin` has ended the drain, or another peer has responded at this URL")
+                .next("run this command again, with a URL that does not pass through a load balancer"));
+        }
         let (held, risk) = (Held::of(&status), QuorumRisk::of(&status));
         let looks_safe = held.is_nothing() && risk.down.is_empty() && !risk.changing;
         if looks_safe && is_fresh {
@@ -161,6 +166,12 @@ pub async fn forget(args: ForgetArgs) -> Result<Exit, CliError> {
              never start a server on it again.",
             args.host
         )),
+    }
+    if args.revoke && status.peers.iter().any(|it| it.draining && it.host != args.host) {
+        output::err(
+            "warning: another peer is drained, and may now be needed for a quorum; run `skein drain --wait` \
+             again before you stop that peer",
+        );
     }
     if status.resharding.is_some() {
         output::out(

@@ -506,3 +506,20 @@ fn a_voter_cannot_be_revoked_while_the_quorum_needs_it() {
     first.put("/table/0x1?key=a", "1");
     first.command(&["forget", THIRD, "--revoke", "--yes"]);
 }
+
+#[test]
+fn a_revocation_warns_about_drained_peers_and_a_rejoin_ends_the_wait_for_a_drain() {
+    let ground = Ground::new();
+    let [first, _second, third] = ground.cell_of_three(&[]);
+    third.command(&["drain", "--wait"]);
+    assert!(third.command(&["forget", SECOND, "--revoke", "--yes"]).contains("another peer is drained"));
+    // This drain cannot succeed, because the quorum needs the peer.
+    let url = first.server.admin_url();
+    let drain = std::thread::spawn(move || run(&["drain", "--wait", "--url", &url]));
+    within(|| {
+        first.command(&["rejoin"]);
+        drain.is_finished().then_some(())
+    });
+    let output = drain.join().unwrap();
+    assert!(!output.status.success() && said(&output).contains("no longer draining"), "{output:?}");
+}

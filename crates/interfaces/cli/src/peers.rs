@@ -78,12 +78,12 @@ pub async fn drain(args: DrainArgs) -> Result<Exit, CliError> {
             if !risk.down.is_empty() {
                 return Err(CliError::new(Exit::Failed, "stopping this peer would cause a loss of quorum")
                     .because(format!(
-                        "other voters are down, drained, faulty or catching up after {}: {down}",
+                        "other voters are unreachable, drained, faulty or catching up after {}: {down}",
                         args.within
                     ))
                     .next(
-                        "restart, rejoin or replace those peers and run this command again, or end the \
-                         drain with `skein rejoin`",
+                        "check this peer's network, or restart, rejoin or replace those peers; then run this \
+                         command again, or end the drain with `skein rejoin`",
                     ));
             }
             if risk.changing {

@@ -104,9 +104,11 @@ impl Keeper {
     }
 }
 
-/// Regulates the process's memory use until the future is dropped. Does nothing on systems that do
-/// not report a process's memory use.
+/// Regulates the process's memory use until the future is dropped. On systems that do not report a
+/// process's memory use, only configures the allocator.
 pub async fn keep(split: Split, log_cache: u64, cell: Cell) {
+    let mut retains = true;
+    skein_allocator::retain_freed_pages(retains);
     let root = Path::new("/");
     let Some(mut seen) = Seen::look(root) else { return };
     let mut keeper = Keeper::new(split, log_cache);
@@ -116,8 +118,6 @@ pub async fn keep(split: Split, log_cache: u64, cell: Cell) {
     // the next sample would not show the reduction unless it is released explicitly.
     let mut let_go = false;
     metrics::gauge!("skein_memory_budget_bytes").set(split.budget as f64);
-    let mut retains = true;
-    skein_allocator::retain_freed_pages(retains);
     loop {
         let room_needed = if retains { RETAINS_FROM } else { 2 * RETAINS_FROM };
         if retains != (room_needed <= seen.over_and_under(split.budget).1) {

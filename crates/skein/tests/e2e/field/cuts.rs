@@ -35,6 +35,20 @@ fn start(nets: &Nets, peer: usize, root: &tempfile::TempDir) -> Server {
     started.unwrap_or_else(|Refused { status, said }| panic!("{status}: {said}"))
 }
 
+/// Places a single cohort on the first `peers` peers.
+fn apply_atlas(first: &Server, peers: usize) {
+    let atlas = json!([{ "hosts": (0..peers).map(host).collect::<Vec<_>>() }]).to_string();
+    within(|| (ask(&first.http, "PUT", "/atlas", &[], atlas.as_bytes()).status == 200).then_some(()));
+}
+
+/// Cuts or restores the links between a peer and the others, in both directions.
+fn set_cut(nets: &Nets, peer: usize, others: &[usize], cut: bool) {
+    for &other in others {
+        nets.lose(peer, other, cut);
+        nets.lose(other, peer, cut);
+    }
+}
+
 /// Whether a write is acknowledged within a few seconds.
 fn acknowledges(server: &Server, key: &str) -> bool {
     let Ok(mut connection) = Connection::try_open(&server.http, Duration::from_secs(3)) else { return false };
@@ -54,8 +68,7 @@ fn a_connected_majority_goes_on_though_the_old_leader_reaches_one_of_it() {
     let root = tempfile::tempdir().unwrap();
     let mut peers: Vec<Option<Server>> = (0..PEERS).map(|peer| Some(start(&nets, peer, &root))).collect();
     let first = peers[0].as_ref().unwrap();
-    let atlas = json!([{ "hosts": (0..PEERS).map(host).collect::<Vec<_>>() }]).to_string();
-    within(|| (ask(&first.http, "PUT", "/atlas", &[], atlas.as_bytes()).status == 200).then_some(()));
+    apply_atlas(first, PEERS);
     for server in peers.iter().flatten() {
         within(|| acknowledges(server, "before").then_some(()));
     }
@@ -65,13 +78,7 @@ fn a_connected_majority_goes_on_though_the_old_leader_reaches_one_of_it() {
     // One of the five voters is dead. The leader can reach only one of the other three, but those
     // three can all reach each other.
     peers[dead].take().unwrap().kill();
-    let set_cut = |cut: bool| {
-        for peer in [a, b] {
-            nets.lose(old, peer, cut);
-            nets.lose(peer, old, cut);
-        }
-    };
-    set_cut(true);
+    set_cut(&nets, old, &[a, b], true);
     let began = Instant::now();
     for peer in [bridge, a, b] {
         let server = peers[peer].as_ref().unwrap();
@@ -80,7 +87,7 @@ fn a_connected_majority_goes_on_though_the_old_leader_reaches_one_of_it() {
         }
     }
     println!("writes went on after {:?}", began.elapsed());
-    set_cut(false);
+    set_cut(&nets, old, &[a, b], false);
     // The old leader is now a follower, and has the writes that it missed.
     let old = peers[old].as_ref().unwrap();
     within(|| (ask(&old.http, "GET", &format!("/table/1?key=cut{a}"), &[], b"").status == 200).then_some(()));
@@ -92,13 +99,9 @@ fn a_follower_that_is_partitioned_from_its_leader_counts_as_one_failed_voter() {
     let Some(nets) = or_skip("namespaces", Nets::new(4)) else { return };
     let root = tempfile::tempdir().unwrap();
     let [first, _second, follower, observer] = [0, 1, 2, 3].map(|peer| start(&nets, peer, &root));
-    let atlas = json!([{ "hosts": [host(0), host(1), host(2)] }]).to_string();
-    within(|| (ask(&first.http, "PUT", "/atlas", &[], atlas.as_bytes()).status == 200).then_some(()));
+    apply_atlas(&first, 3);
     within(|| (observer.status()["mayFail"] == 1).then_some(()));
-    for peer in [0, 1] {
-        nets.lose(2, peer, true);
-        nets.lose(peer, 2, true);
-    }
+    set_cut(&nets, 2, &[0, 1], true);
     // The leaders have not noticed the partition yet.
     let refused =
         ask(&observer.admin, "POST", &format!("/admin/forget?host={}&revoke=true", host(1)), &[], b"");
@@ -118,14 +121,12 @@ fn a_drain_does_not_approve_stopping_the_only_peer_that_reaches_both_others() {
     let Some(nets) = or_skip("namespaces", Nets::new(3)) else { return };
     let root = tempfile::tempdir().unwrap();
     let [first, _second, bridge] = [0, 1, 2].map(|peer| start(&nets, peer, &root));
-    let atlas = json!([{ "hosts": [host(0), host(1), host(2)] }]).to_string();
-    within(|| (ask(&first.http, "PUT", "/atlas", &[], atlas.as_bytes()).status == 200).then_some(()));
+    apply_atlas(&first, 3);
     within(|| (bridge.status()["mayFail"] == 1).then_some(()));
     let drain = |timeout: &str| run(&["drain", "--wait", "--timeout", timeout, "--url", &bridge.admin_url()]);
     let output = drain("1m");
     assert!(output.status.success(), "{output:?}");
-    nets.lose(0, 1, true);
-    nets.lose(1, 0, true);
+    set_cut(&nets, 0, &[1], true);
     // The leaders have not noticed the partition yet.
     let output = drain("1s");
     assert!(!output.status.success() && said(&output).contains("loss of quorum"), "{output:?}");

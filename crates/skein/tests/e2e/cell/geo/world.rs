@@ -207,8 +207,7 @@ impl World {
         let mut flags = vec!["--solo", "--http-addr", &member.addrs[0], "--admin-addr", &member.addrs[1]];
         flags.extend(self.flags.iter().map(String::as_str).chain(more.iter().copied()));
         let server = Server::start(&flags, &dir);
-        let status: Value = serde_json::from_str(&get(&server.admin, "/admin/status").body).unwrap();
-        member.id = status["cell"].as_str().unwrap_or(&member.id).to_owned();
+        member.id = server.status()["cell"].as_str().unwrap_or(&member.id).to_owned();
         member.server = Some(server);
     }
 

@@ -65,10 +65,9 @@ impl Core {
         self.membership().is_quorum(answers)
     }
 
-    /// Whether a follower has persisted an entry from this leader's term, which shows that the
-    /// follower has a working disk and can be elected.
-    pub(crate) fn has_written(&self, node: u64) -> bool {
+    /// Whether a follower has persisted the first `end` entries of this leader's log.
+    pub(crate) fn has_written(&self, node: u64, end: u64) -> bool {
         matches!(&self.role, Role::Leader(leading)
-            if leading.followers.get(&node).is_some_and(|progress| leading.first < progress.matched()))
+            if leading.followers.get(&node).is_some_and(|progress| end <= progress.matched()))
     }
 }

@@ -94,13 +94,7 @@ impl<M: Machine> Group<M> {
             return Ok(Reconcile::Waiting(why.join("; ")));
         }
         drop(chosen);
-        let behind: Vec<MemberStatus> = status
-            .members
-            .iter()
-            .filter(|m| ids.contains(&m.replica_id.0) && !voters.contains(&m.replica_id.0))
-            .filter(|m| status.lag(m).is_none_or(|lag| LAG_MAX < lag))
-            .cloned()
-            .collect();
+        let behind = self.lagging(&(&ids - &voters), &status).await;
         if !behind.is_empty() {
             return Ok(Reconcile::CatchingUp(behind));
         }
@@ -109,7 +103,7 @@ impl<M: Machine> Group<M> {
             return self.leave(wanted, ids, voters, at, &status).await;
         }
         if voters != ids {
-            if let Some(waiting) = self.unanswering(&ids, &status) {
+            if let Some(waiting) = self.unanswering(&ids) {
                 return Ok(waiting);
             }
             self.change(Change::Vote(ids), &status, at)?;
@@ -122,6 +116,27 @@ impl<M: Machine> Group<M> {
             return Ok(self.settle(&status).await);
         }
         Ok(Reconcile::Done)
+    }
+
+    /// Returns the learners that are not ready to vote.
+    ///
+    /// A small lag is not enough, because a few entries or the snapshot that replaces them may hold
+    /// gigabytes. A learner must also persist, within one lease period, every entry that `status`
+    /// reports as committed (Ongaro, 4.2.1).
+    async fn lagging(&self, learners: &BTreeSet<u64>, status: &RaftGroupStatus) -> Vec<MemberStatus> {
+        let mut lagging = status.members.clone();
+        lagging.retain(|it| learners.contains(&it.replica_id.0) && it.replica_id != status.replica_id);
+        let is_near = |it: &MemberStatus| status.lag(it).is_some_and(|lag| lag <= LAG_MAX);
+        let is_ready = |it: &MemberStatus| {
+            self.inner.engine.look(|core| core.has_written(it.replica_id.0, status.committed_end))
+        };
+        if lagging.iter().all(is_near) {
+            let ready = self.until(|| lagging.iter().all(is_ready));
+            // After a timeout, the result lists the learners that were too slow.
+            let _ = tokio::time::timeout(self.inner.timing.lease, ready).await;
+        }
+        lagging.retain(|it| !is_near(it) || !is_ready(it));
+        lagging
     }
 
     /// Removes this leader, which is not in the target.
@@ -138,7 +153,7 @@ impl<M: Machine> Group<M> {
         let is_member = status.members.iter().any(|member| member.replica_id == self.inner.replica_id);
         if is_member && !ids.is_subset(&voters) {
             ids.insert(self.inner.replica_id.0);
-            if let Some(waiting) = self.unanswering(&ids, status) {
+            if let Some(waiting) = self.unanswering(&ids) {
                 return Ok(waiting);
             }
             self.change(Change::Vote(ids), status, at)?;
@@ -168,7 +183,8 @@ impl<M: Machine> Group<M> {
     /// Returns a reason to wait unless a majority of these replicas is responding. Without that
     /// majority, making them the voters would block all commits, including an entry that reverts
     /// the change.
-    fn unanswering(&self, ids: &BTreeSet<u64>, status: &RaftGroupStatus) -> Option<Reconcile> {
+    fn unanswering(&self, ids: &BTreeSet<u64>) -> Option<Reconcile> {
+        let status = self.status();
         let election_timeout = self.inner.timing.lease;
         let answers = |member: &&MemberStatus| member.silent.is_some_and(|silent| silent <= election_timeout);
         let wanted = || status.members.iter().filter(|member| ids.contains(&member.replica_id.0));

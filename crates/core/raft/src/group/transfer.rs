@@ -10,8 +10,8 @@ use skein_model::{ReplicaId, StoreId};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// The maximum lag, in entries, for a leadership transfer target. The target catches up before its
-/// election.
+/// The maximum lag, in entries, at which it is worth waiting for a member to catch up, so that it
+/// can become a voter or the leader.
 pub(super) const LAG_MAX: u64 = 256;
 
 impl<M: Machine> Group<M> {
@@ -56,7 +56,7 @@ impl<M: Machine> Group<M> {
         // one lease period. Transferring leadership to it would block writes until the next
         // election.
         if !self.answers(transferee, term).await {
-            return Err(GroupError::Membership(format!("{to} is not responding")));
+            return Err(GroupError::Membership(format!("{to} is not responding, or is catching up")));
         }
         inner.machine.prepare_transfer().await;
         match inner.engine.update(|core, _| core.hand_over(term, transferee.0)) {
@@ -109,13 +109,15 @@ impl<M: Machine> Group<M> {
         self.inner.engine.look(|core| core.has_quorum(Instant::now()))
     }
 
-    /// Probes a member, and waits up to one lease period for its response. A member whose disk
-    /// hangs fails the probe, because it could not save its vote.
+    /// Probes a member, and waits up to one lease period until it has responded and has persisted
+    /// the entries committed so far. A slower member could not take over in time.
     async fn answers(&self, member: ReplicaId, term: u64) -> bool {
         let engine = &self.inner.engine;
         let Ok((stamp, _)) = engine.update(|core, now| core.confirm(now)) else { return false };
-        let answered =
-            || engine.look(|core| core.has_answered(member.0, stamp) && core.has_written(member.0));
+        let committed = engine.look(Core::committed);
+        let answered = || {
+            engine.look(|core| core.has_answered(member.0, stamp) && core.has_written(member.0, committed))
+        };
         let heard = self.until(|| answered() || !engine.look(|core| core.is_leader(term)));
         tokio::time::timeout(self.inner.timing.lease, heard).await.is_ok() && answered()
     }

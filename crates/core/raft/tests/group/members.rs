@@ -238,3 +238,68 @@ fn a_set_that_makes_no_sense_is_refused() {
         cluster.stop().await;
     });
 }
+
+#[test]
+fn learners_are_not_promoted_while_they_lack_part_of_a_short_log() {
+    story(|| async {
+        let mut cluster = Cluster::of(3, 1).await;
+        let (first, wanted) = (cluster.replicas([1]), cluster.replicas(1..=3));
+        cluster.group(HostId(1)).initialise(&first).await.unwrap();
+        cluster.reconcile_once(&wanted).await;
+        cluster.converge(&hosts(&[1, 2, 3])).await;
+        hosts(&[2, 3]).into_iter().for_each(|host| cluster.hang(host, true));
+        for _ in 0..3 {
+            // This write would not commit if the learners had become voters.
+            cluster.write(1).await;
+            assert!(!cluster.reconcile_once(&wanted).await);
+        }
+        hosts(&[2, 3]).into_iter().for_each(|host| cluster.hang(host, false));
+        cluster.reconcile(1..=3).await;
+        cluster.stop().await;
+    });
+}
+
+#[test]
+fn learners_are_not_promoted_while_they_need_a_snapshot_of_a_short_log() {
+    story(|| async {
+        let mut cluster = Cluster::founded(1, 1).await;
+        for _ in 0..3 {
+            cluster.write(30).await;
+            cluster.group(HostId(1)).checkpoint().await.unwrap();
+            cluster.run(Duration::from_millis(100)).await;
+        }
+        cluster.net.break_streams_after(&[0; 10_000]);
+        for host in 2..=3 {
+            cluster.add(HostId(host)).await;
+        }
+        let wanted = cluster.replicas(1..=3);
+        for _ in 0..3 {
+            assert!(!cluster.reconcile_once(&wanted).await);
+            cluster.run(Duration::from_millis(500)).await;
+            cluster.write(1).await;
+        }
+        cluster.net.break_streams_after(&[]);
+        cluster.reconcile(1..=3).await;
+        assert_ne!(cluster.net.pieces_sent(), 0);
+        cluster.stop().await;
+    });
+}
+
+#[test]
+fn a_transfer_to_a_voter_that_cannot_catch_up_does_not_end_the_term() {
+    story(|| async {
+        let mut cluster = Cluster::founded(3, 1).await;
+        cluster.converge(&hosts(&[1, 2, 3])).await;
+        let leader = cluster.leader().await;
+        let slow = cluster.replica(leader.0 % 3 + 1);
+        cluster.hang(slow.host, true);
+        cluster.write(1).await;
+        let group = cluster.group(leader).clone();
+        let term = group.status().term;
+        let refused = cluster.while_stepping(group.transfer(slow.store)).await;
+        assert!(matches!(refused, Err(GroupError::Membership(_))), "{refused:?}");
+        assert!(group.lease_valid(term));
+        cluster.hang(slow.host, false);
+        cluster.stop().await;
+    });
+}

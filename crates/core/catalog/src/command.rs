@@ -402,7 +402,7 @@ pub enum Refusal {
     },
     /// Without the host, a cohort would have no majority and would lose its rows permanently.
     #[error(
-        "cohort {cohort} would have no majority without the directory of host {host}: bring that host back, or move the cohort elsewhere first with PUT /atlas"
+        "cohort {cohort} would have no majority without the directory of host {host}: bring that host back, restart any host that was already forgotten, or move the cohort elsewhere first with PUT /atlas"
     )]
     LastCopies {
         /// The host.

@@ -6,6 +6,10 @@
 //! until its data is rebuilt, which may take an hour. Until then, the lost directory still counts
 //! as a voter. Only the cohort's leader knows which directories are voters, and which respond.
 //!
+//! Unlike `skein drain`, this check ignores target hosts of a move that do not vote yet. A leader
+//! promotes them only once they have caught up and a majority of them responds. Counting them
+//! would prevent the replacement of two target hosts that have failed together.
+//!
 //! [`Refusal::LastCopies`]: skein_catalog::Refusal::LastCopies
 
 use crate::peer::reports::{ReportScope, Reports};

@@ -197,9 +197,13 @@ fn faults(look: &HealthInputs) -> Faults {
     }
     let hosts: BTreeSet<HostId> = named.iter().flat_map(|(_, hosts)| hosts).copied().collect();
     for host in hosts.into_iter().filter(|host| !state.members.contains_key(host)) {
-        let detail = "the host is in the atlas, but has not joined the cell or was forgotten; next: \
+        let detail = if state.peer_keys.is_revoked(host) {
+            "the host is in the atlas, but was revoked; next: apply an atlas without it"
+        } else {
+            "the host is in the atlas, but has not joined the cell or was forgotten; next: \
              start it with an empty directory (and a new ticket or certificate, if it had one), or apply \
-             an atlas without it";
+             an atlas without it"
+        };
         fault(AlertKind::HostMissing, host.to_string(), detail.to_owned());
     }
     for (host, (addr, why)) in look.unanswered.iter().filter(|it| !state.peer_keys.is_revoked(*it.0)) {

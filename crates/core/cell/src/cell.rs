@@ -213,7 +213,7 @@ impl Cell {
 
     /// The delay that [`Cell::throttle`] would apply, for callers that do other work while waiting.
     pub fn pause_for_writers(&self, bytes: usize, written: usize) -> Duration {
-        self.peer.copy_throttle.charge(Load { bytes, logged: written as u64, worked: Duration::ZERO })
+        self.peer.copy_throttle.charge(Load { bytes, logged: written as u64, ..Load::default() })
     }
 
     /// Reads one row as of `at`. `None` reads the current state, which includes every write

@@ -26,6 +26,7 @@ use crate::shell::engine::Engine;
 use crate::shell::health::{Failure, Health};
 use crate::shell::inbound::Inbound;
 use crate::shell::outbound::Outbound;
+use crate::shell::retention::Retention;
 use crate::shell::{LogStore, recover};
 use crate::timing::Timing;
 use crate::types::Member;
@@ -165,7 +166,8 @@ impl<M: Machine> Group<M> {
         core.set_run(options.seed);
         let (engine, wanted) =
             Engine::new(member, options.group, options.peers.clone(), store, health, core, place.end());
-        let outbound = Outbound::new(options.seed, options.throttle.clone());
+        let retention = Retention::new(options.checkpoint_log_bytes);
+        let outbound = Outbound::new(options.seed, options.throttle.clone(), retention);
         let (received, receiver) = mpsc::channel(1);
         let full = Arc::new(watch::channel(None).0);
         let applier = Applier {
@@ -349,7 +351,7 @@ impl<M: Machine> Group<M> {
             self.inner.engine.fail(error.clone().into());
         }
         done?;
-        crate::group::housekeeping::purge(&self.inner.engine, &*self.inner.machine, None);
+        housekeeping::purge(&self.inner.engine, &*self.inner.machine, &self.inner.outbound.retention, None);
         Ok(())
     }
 

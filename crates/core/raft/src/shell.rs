@@ -8,6 +8,7 @@ pub(crate) mod inbound;
 mod log_store;
 pub(crate) mod outbound;
 mod recovery;
+pub(crate) mod retention;
 pub(crate) mod rpc;
 pub(crate) mod speed;
 

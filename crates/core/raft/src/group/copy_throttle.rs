@@ -20,7 +20,8 @@ use tokio::time::Instant;
 /// The rate limit for copies.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum CopyRate {
-    /// As fast as write latency allows, or full speed when there are no writes.
+    /// As fast as write latency allows, or full speed when there are no writes or the copy is
+    /// [urgent](Load::urgent).
     #[default]
     Adaptive,
     /// As fast as the receivers read, regardless of the effect on writers.
@@ -35,8 +36,7 @@ pub enum CopyRate {
 const COPIES_MAX: usize = 4;
 /// The measurement window between two rate adjustments.
 const WINDOW: Duration = Duration::from_millis(100);
-/// The minimum copy rate while clients are writing, in bytes per second. It guarantees that every
-/// copy eventually finishes.
+/// The minimum copy rate while clients are writing, in bytes per second.
 const RATE_MIN: f64 = 8e6;
 /// The initial rate of a copy during writes, in bytes per second.
 const RATE_FIRST: f64 = 32e6;
@@ -147,6 +147,9 @@ impl CopyThrottle {
             state.next = None;
             return Duration::ZERO;
         };
+        if load.urgent && self.wanted == CopyRate::Adaptive {
+            return Duration::ZERO;
+        }
         // Unused capacity does not accumulate, so there are no bursts.
         let at = state.next.unwrap_or(now).max(now);
         let bytes = load.bytes as f64 + load.logged as f64 * LOGGED_ROW_BYTES;

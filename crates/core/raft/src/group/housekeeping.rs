@@ -5,6 +5,7 @@ use crate::machine::{Machine, MachineError};
 use crate::shell::engine::Engine;
 use crate::shell::health::Failure;
 use crate::shell::outbound::Outbound;
+use crate::shell::retention::Retention;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -19,9 +20,6 @@ const BLANK_AFTER: Duration = Duration::from_secs(2);
 /// The log may grow to this multiple of its usual size to retain entries for a lagging follower.
 /// Beyond that, the follower needs a snapshot.
 const KEEP_FOR_THE_SLOW: u64 = 4;
-/// The log may grow to this multiple of its usual size while a follower is receiving a snapshot,
-/// because the follower also needs the entries after the snapshot.
-const KEEP_FOR_A_SNAPSHOT: u64 = 16;
 
 /// Checkpoints the state machine and purges the log whenever the log has grown enough.
 pub(crate) struct Housekeeper<M: Machine> {
@@ -44,7 +42,7 @@ impl<M: Machine> Housekeeper<M> {
         let mut tick =
             tokio::time::interval_at(heartbeat_after(self.heartbeats_from, TICK, Instant::now()), TICK);
         tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Skip);
-        let mut troubled = false;
+        let (mut troubled, mut was_retained) = (false, false);
         let (mut log_end, mut idle_since) = (0, Instant::now());
         loop {
             tick.tick().await;
@@ -85,41 +83,41 @@ impl<M: Machine> Housekeeper<M> {
                     }
                 }
             }
-            if is_long {
-                purge(&self.engine, &*self.machine, self.needed_after());
+            // When a snapshot transfer ends, complete any purge that it has delayed.
+            let retention = &self.outbound.retention;
+            let is_retained = retention.is_held();
+            if is_long || was_retained && !is_retained {
+                purge(&self.engine, &*self.machine, retention, self.slowest_follower());
             }
+            was_retained = is_retained;
         }
     }
 
-    /// The index after which entries must be retained for another replica, subject to the log size
-    /// limits above.
-    fn needed_after(&self) -> Option<u64> {
-        let live = self.engine.log.bytes_live();
-        let snapshots = if live < self.log_bytes_max.saturating_mul(KEEP_FOR_A_SNAPSHOT) {
-            self.outbound.oldest_index()
-        } else {
-            None
-        };
-        if self.log_bytes_max.saturating_mul(KEEP_FOR_THE_SLOW) <= live {
-            return snapshots;
+    /// The index of the first entry that a follower lacks, unless the log is too long to retain it.
+    fn slowest_follower(&self) -> Option<u64> {
+        if self.log_bytes_max.saturating_mul(KEEP_FOR_THE_SLOW) <= self.engine.log.bytes_live() {
+            return None;
         }
-        // Find the slowest follower; only a leader has this information. Skip followers that are
-        // receiving a snapshot, and empty followers that will receive one, because they do not need
-        // earlier entries.
+        // Only a leader has this information. Skip followers that are receiving a snapshot, and
+        // empty followers that will receive one, because they do not need earlier entries.
         let followers = self.engine.look(|core| core.followers());
         let waits =
             followers.into_iter().filter(|(node, end)| 0 < *end && self.outbound.progress(*node).is_none());
-        let slowest = waits.map(|(_, end)| end - 1).min();
-        match (slowest, snapshots) {
-            (Some(a), Some(b)) => Some(a.min(b)),
-            (a, b) => a.or(b),
-        }
+        waits.map(|(_, end)| end).min()
     }
 }
 
-/// Purges the entries that the state machine has persisted, but none after `hold`.
-pub(crate) fn purge<M: Machine>(engine: &Arc<Engine>, machine: &M, hold: Option<u64>) {
-    if let Some(durable) = machine.durable_position().checked_sub(1) {
-        engine.purge(hold.map_or(durable, |hold| durable.min(hold)));
+/// Purges the entries that the state machine has persisted, except those that `retention` needs
+/// and those from index `keep_from` onwards.
+pub(crate) fn purge<M: Machine>(
+    engine: &Arc<Engine>,
+    machine: &M,
+    retention: &Retention,
+    keep_from: Option<u64>,
+) {
+    let durable = machine.durable_position();
+    let end = retention.first_needed(engine).into_iter().chain(keep_from).fold(durable, u64::min);
+    if let Some(last) = end.checked_sub(1) {
+        engine.purge(last);
     }
 }

@@ -3,6 +3,7 @@
 //! a broken connection. The leader stores no chunks.
 
 use super::engine::Engine;
+use super::retention::{Hold, Retention, is_silent};
 use super::rpc::{Endpoints, Fetch, Install, Installing, Piece, Request};
 use super::speed::Speed;
 use crate::codec::{Origin, Place, decode_place};
@@ -40,6 +41,8 @@ pub struct Load {
     pub logged: u64,
     /// The time spent finding the rows, in excess of the cost of a sequential read.
     pub worked: Duration,
+    /// Whether the copy may have to start again unless it speeds up.
+    pub urgent: bool,
 }
 
 /// Limits the rate at which rows are copied. Groups in a process share a limit by sharing an
@@ -80,8 +83,19 @@ struct Out<V> {
     to: Member,
     progress: SnapshotProgress,
     speed: Speed,
-    /// Whether the receiver has reported any progress.
-    heard: bool,
+    /// The bytes that have been read for the receiver.
+    sent: u64,
+    /// The latest [`Retention::usage`] of the entries after the snapshot.
+    log_usage: f64,
+}
+
+impl<V> Out<V> {
+    /// Whether the transfer is behind a schedule that completes it before half of the log retention
+    /// limit is used. The first eighth is ignored, so that most transfers are never urgent.
+    fn is_urgent(&self) -> bool {
+        let done = (self.sent as f64 / self.progress.bytes_total as f64).min(1.0);
+        (1.0 + 3.0 * done) / 8.0 < self.log_usage
+    }
 }
 
 /// The snapshots being sent, by ID. Clones share them.
@@ -89,11 +103,17 @@ pub(crate) struct Outbound<M: Machine> {
     sending: Arc<Mutex<BTreeMap<u64, Out<M::View>>>>,
     next: Arc<AtomicU64>,
     throttle: Option<Arc<dyn Throttle>>,
+    pub(crate) retention: Retention,
 }
 
 impl<M: Machine> Clone for Outbound<M> {
     fn clone(&self) -> Self {
-        Outbound { sending: self.sending.clone(), next: self.next.clone(), throttle: self.throttle.clone() }
+        Outbound {
+            sending: self.sending.clone(),
+            next: self.next.clone(),
+            throttle: self.throttle.clone(),
+            retention: self.retention.clone(),
+        }
     }
 }
 
@@ -108,8 +128,8 @@ impl<M: Machine> Drop for Kept<'_, M> {
 
 impl<M: Machine> Outbound<M> {
     /// `seed` should differ between runs, so that two snapshots never have the same ID.
-    pub(crate) fn new(seed: u64, throttle: Option<Arc<dyn Throttle>>) -> Outbound<M> {
-        Outbound { sending: Arc::default(), next: Arc::new(AtomicU64::new(seed)), throttle }
+    pub(crate) fn new(seed: u64, throttle: Option<Arc<dyn Throttle>>, retention: Retention) -> Outbound<M> {
+        Outbound { sending: Arc::default(), next: Arc::new(AtomicU64::new(seed)), throttle, retention }
     }
 
     /// The progress of the snapshot transfer to replica `to`, if any.
@@ -119,42 +139,57 @@ impl<M: Machine> Outbound<M> {
         Some(SnapshotProgress { bytes_per_second: out.speed.per_second(Instant::now()), ..out.progress })
     }
 
-    /// The index of the oldest snapshot that a follower is fetching. The follower needs the log
-    /// from that index onwards.
-    pub(crate) fn oldest_index(&self) -> Option<u64> {
-        locked(&self.sending).values().filter(|out| out.heard).map(|out| out.progress.index).min()
-    }
-
     /// Makes a follower fetch and install a snapshot while this replica remains the leader for the
-    /// term, then reports the result to the core.
+    /// term, reports the result to the core, and retains the log until the follower has caught up.
     pub(crate) async fn send(self, engine: Arc<Engine>, machine: Arc<M>, to: Member, term: u64) {
-        let mut role = engine.role();
-        let sent = tokio::select! {
-            biased;
-            _ = role.wait_for(|role| role.term != term || role.leader != Some(engine.me.replica)) => return,
-            sent = self.send_one(&engine, &machine, to, term) => sent,
-        };
-        if let Err(why) = &sent {
+        let warn = |why: &str| {
             tracing::warn!(to = %to.replica.host, group = %engine.group, why, "cannot send a snapshot; retrying");
-            tokio::time::sleep(PAUSE).await;
+        };
+        let transfer = async {
+            let hold = self.retention.hold(self.next.fetch_add(1, Ordering::Relaxed));
+            let sent = self.send_one(&engine, &machine, to, term, &hold).await;
+            let end = sent.inspect_err(|why| warn(why)).ok();
+            if end.is_none() {
+                tokio::time::sleep(PAUSE).await;
+            }
+            engine.update(|core, _| core.snapshot_ended(to.replica_id, end));
+            if let Some(end) = end {
+                retain_until_caught_up(&engine, to, end, &hold).await.unwrap_or_else(warn);
+            }
+        };
+        let mut role = engine.role();
+        tokio::select! {
+            biased;
+            _ = role.wait_for(|role| role.term != term || role.leader != Some(engine.me.replica)) => {}
+            () = transfer => {}
         }
-        engine.update(|core, _| core.snapshot_ended(to.replica_id, sent.ok()));
     }
 
     /// Sends one snapshot. Once the follower has installed it, returns the log position at which
     /// the snapshot ends.
-    async fn send_one(&self, engine: &Engine, machine: &M, to: Member, term: u64) -> Result<u64, String> {
+    async fn send_one(
+        &self,
+        engine: &Engine,
+        machine: &M,
+        to: Member,
+        term: u64,
+        hold: &Hold<'_>,
+    ) -> Result<u64, String> {
         let turns = self.throttle.as_ref().and_then(|throttle| throttle.turns());
         // The semaphore is never closed.
         let _turn = match &turns {
             Some(turns) => turns.acquire().await.ok(),
             None => None,
         };
+        // Snapshots are also offered to followers that are down, and those must not pin the log.
+        if !is_silent(engine, to.replica_id) {
+            hold.retain_from(engine, engine.applied())?;
+        }
         let view = Arc::new(machine.view().await.map_err(|error| error.to_string())?);
         let place = view.place().ok_or("the store is empty")?;
         let place = decode_place(place).map_err(|error| error.to_string())?;
         let last = place.last.ok_or("the store is empty")?;
-        let id = self.next.fetch_add(1, Ordering::Relaxed);
+        let id = hold.snapshot;
         let (bytes_total, index) = (view.bytes_estimate(), last.index);
         let place = Place { origin: Origin::Received, ..place };
         let lineage = engine.look(|core| core.ids().lineage_of(last));
@@ -168,7 +203,8 @@ impl<M: Machine> Outbound<M> {
             bytes_per_second: None,
             index,
         };
-        locked(&self.sending).insert(id, Out { view, to, progress, speed: Speed::default(), heard: false });
+        locked(&self.sending)
+            .insert(id, Out { view, to, progress, speed: Speed::default(), sent: 0, log_usage: 0.0 });
         let _kept = Kept(self, id);
         // Use a shorter timeout until the follower first responds, because keeping the snapshot
         // view open costs memory and disk space.
@@ -184,10 +220,12 @@ impl<M: Machine> Outbound<M> {
                         Installing::Done => return Ok(index + 1),
                         Installing::Failed { why } => return Err(why),
                         Installing::Working { bytes, rows } => {
+                            hold.retain_from(engine, index + 1)?;
+                            let log_usage = self.retention.usage(engine, index + 1);
                             if let Some(out) = locked(&self.sending).get_mut(&id) {
                                 (out.progress.bytes, out.progress.rows) = (bytes, rows);
                                 out.speed.note(Instant::now(), bytes);
-                                out.heard = true;
+                                out.log_usage = log_usage;
                             }
                             continue;
                         }
@@ -233,7 +271,11 @@ impl<M: Machine> Outbound<M> {
             Ok(None) => Ok(Piece::End),
             Ok(Some(chunk)) => {
                 if let Some(throttle) = &self.throttle {
-                    let wait = throttle.charge(Load { bytes: chunk.bytes.len(), ..Load::default() });
+                    let urgent = locked(&self.sending).get_mut(&id).is_some_and(|out| {
+                        out.sent += chunk.bytes.len() as u64;
+                        out.is_urgent()
+                    });
+                    let wait = throttle.charge(Load { bytes: chunk.bytes.len(), urgent, ..Load::default() });
                     if !wait.is_zero() {
                         tokio::time::sleep(wait).await;
                     }
@@ -244,4 +286,26 @@ impl<M: Machine> Outbound<M> {
             Err(error) => Err(PeerError::NoResponse(error.to_string())),
         }
     }
+}
+
+/// Advances the hold from `position` while a follower replays the log after its snapshot. Returns
+/// when the follower lags by less than [`RETRY`], has left the group, or makes no progress.
+async fn retain_until_caught_up(
+    engine: &Engine,
+    to: Member,
+    mut position: u64,
+    hold: &Hold<'_>,
+) -> Result<(), &'static str> {
+    let mut advanced = Instant::now();
+    while advanced.elapsed() <= SILENCE_MAX {
+        hold.retain_from(engine, position)?;
+        let committed = engine.look(|core| core.committed());
+        tokio::time::sleep(RETRY).await;
+        let progress = engine.look(|core| core.member_progress(to.replica_id, Instant::now()));
+        let Some(progress) = progress.filter(|it| it.end < committed) else { break };
+        if position < progress.end {
+            (position, advanced) = (progress.end, Instant::now());
+        }
+    }
+    Ok(())
 }

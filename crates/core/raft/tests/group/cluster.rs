@@ -8,7 +8,7 @@ use crate::net::Net;
 use bytes::Bytes;
 use skein_model::{HostId, RaftGroupId, ReplicaId, StoreId};
 use skein_raft::ReplicaAddr;
-use skein_raft::{Group, GroupOptions, ProposalResult, Timing};
+use skein_raft::{Group, GroupOptions, ProposalResult, Throttle, Timing};
 use skein_storage::disk::MemDisk;
 use skein_storage::log::{Log, LogOptions};
 use std::collections::{BTreeMap, BTreeSet};
@@ -74,6 +74,7 @@ pub struct Cluster {
     next_command: u64,
     stores: u64,
     pub checkpoint_log_bytes: u64,
+    pub throttle: Option<Arc<dyn Throttle>>,
     /// Whether followers batch entries before applying them. Derived from the seed, so that both
     /// modes are tested.
     lagging: bool,
@@ -105,6 +106,7 @@ impl Cluster {
             next_command: 0,
             stores: 100,
             checkpoint_log_bytes: 64 << 20,
+            throttle: None,
             lagging: seed % 2 == 1,
             led: BTreeMap::new(),
         };
@@ -172,7 +174,7 @@ impl Cluster {
             timing: Timing::default(),
             seed,
             checkpoint_log_bytes: self.checkpoint_log_bytes,
-            throttle: None,
+            throttle: self.throttle.clone(),
             heartbeats_from: tokio::time::Instant::now(),
             suspend_clock: None,
             confirm_reads: false,

@@ -2,12 +2,16 @@
 
 use crate::cluster::{Cluster, seeds, story};
 use skein_model::HostId;
+use skein_raft::{Load, Throttle};
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 /// Writes enough that a stopped follower needs a snapshot afterwards, and purges the log.
 async fn leave_behind(cluster: &mut Cluster, down: HostId) {
     cluster.kill(down).await;
+    // The log is retained for followers that have responded recently.
+    cluster.run(Duration::from_secs(2)).await;
     for _ in 0..6 {
         cluster.write(60).await;
         for host in cluster.up() {
@@ -119,4 +123,120 @@ fn a_leader_killed_while_it_sends_a_snapshot_is_relieved() {
             cluster.stop().await;
         });
     }
+}
+
+const LEADER: HostId = HostId(1);
+const LEARNER: HostId = HostId(2);
+
+/// Delays every chunk by a second, except possibly urgent ones.
+struct SlowCopies {
+    is_adaptive: bool,
+}
+
+impl Throttle for SlowCopies {
+    fn charge(&self, load: Load) -> Duration {
+        if load.urgent && self.is_adaptive { Duration::ZERO } else { Duration::from_secs(1) }
+    }
+}
+
+/// Starts to send a learner a snapshot of 30 chunks.
+async fn start_slow_copy(checkpoint_log_bytes: u64, throttle: SlowCopies) -> Cluster {
+    let mut cluster = Cluster::of(0, 0).await;
+    cluster.checkpoint_log_bytes = checkpoint_log_bytes;
+    cluster.throttle = Some(Arc::new(throttle));
+    cluster.add(LEADER).await;
+    cluster.group(LEADER).initialise(&cluster.replicas([1])).await.unwrap();
+    write_and_checkpoint(&mut cluster, 210).await;
+    cluster.add(LEARNER).await;
+    cluster.reconcile_once(&cluster.replicas(1..=2)).await;
+    cluster.until("the copy starts", |it| snapshot_index(it).is_some()).await;
+    cluster
+}
+
+/// The last entry of the snapshot that is being sent.
+fn snapshot_index(cluster: &Cluster) -> Option<u64> {
+    cluster.group(LEADER).status().members.iter().find_map(|it| Some(it.snapshot?.index))
+}
+
+/// Writes, and checkpoints half a second later, as the compaction of a shared log might.
+async fn write_and_checkpoint(cluster: &mut Cluster, commands: usize) {
+    cluster.write(commands).await;
+    cluster.run(Duration::from_millis(500)).await;
+    cluster.group(LEADER).checkpoint().await.unwrap();
+}
+
+/// Writes for 40 seconds, and checks that the learner needs no second snapshot.
+async fn assert_single_copy(mut cluster: Cluster) {
+    let first = snapshot_index(&cluster);
+    for _ in 0..80 {
+        write_and_checkpoint(&mut cluster, 20).await;
+        assert!([first, None].contains(&snapshot_index(&cluster)), "the copy has restarted");
+    }
+    cluster.group(LEADER).checkpoint().await.unwrap();
+    assert_eq!(cluster.group(LEADER).status().log_bytes, 0);
+    cluster.converge(&[LEADER, LEARNER]).await;
+    cluster.stop().await;
+}
+
+#[test]
+fn checkpoints_retain_the_entries_after_a_snapshot_that_is_being_sent() {
+    story(|| async {
+        assert_single_copy(start_slow_copy(1 << 20, SlowCopies { is_adaptive: false }).await).await;
+    });
+}
+
+#[test]
+fn entries_are_retained_until_the_receiver_of_a_snapshot_has_caught_up() {
+    story(|| async {
+        let mut cluster = start_slow_copy(1 << 20, SlowCopies { is_adaptive: false }).await;
+        cluster.write(20).await;
+        cluster.until("the copy ends", |it| snapshot_index(it).is_none()).await;
+        cluster.net.part(&[LEADER], &[LEARNER]);
+        for _ in 0..10 {
+            write_and_checkpoint(&mut cluster, 20).await;
+        }
+        let pieces = cluster.net.pieces_sent();
+        cluster.net.heal();
+        cluster.until("the log is purged", |it| it.group(LEADER).status().log_bytes == 0).await;
+        cluster.converge(&[LEADER, LEARNER]).await;
+        assert_eq!(cluster.net.pieces_sent(), pieces);
+        cluster.stop().await;
+    });
+}
+
+#[test]
+fn an_adaptive_copy_finishes_within_the_retention_limit() {
+    story(|| async {
+        assert_single_copy(start_slow_copy(2048, SlowCopies { is_adaptive: true }).await).await;
+    });
+}
+
+#[test]
+fn a_copy_that_exceeds_the_retention_limit_restarts() {
+    story(|| async {
+        let mut cluster = start_slow_copy(2048, SlowCopies { is_adaptive: false }).await;
+        let first = snapshot_index(&cluster);
+        for _ in 0..50 {
+            write_and_checkpoint(&mut cluster, 20).await;
+            assert!(cluster.group(LEADER).status().log_bytes <= 16 * 2048);
+        }
+        assert_ne!(snapshot_index(&cluster), first);
+        cluster.stop().await;
+    });
+}
+
+#[test]
+fn a_checkpoint_does_not_force_a_snapshot_on_a_follower_that_lags_briefly() {
+    story(|| async {
+        let mut cluster = Cluster::of(2, 0).await;
+        cluster.group(LEADER).initialise(&cluster.replicas([1])).await.unwrap();
+        cluster.reconcile_once(&cluster.replicas(1..=2)).await;
+        cluster.converge(&[LEADER, LEARNER]).await;
+        cluster.net.cut(LEADER, LEARNER);
+        write_and_checkpoint(&mut cluster, 20).await;
+        cluster.net.heal();
+        cluster.converge(&[LEADER, LEARNER]).await;
+        assert_eq!(cluster.net.pieces_sent(), 0);
+        cluster.stop().await;
+    });
 }

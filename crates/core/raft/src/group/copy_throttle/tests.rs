@@ -72,6 +72,18 @@ async fn a_copy_ends_some_day_however_much_writers_suffer() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn an_urgent_copy_overrides_only_the_adaptive_rate() {
+    for (rate, waits) in [(CopyRate::Adaptive, false), (CopyRate::Bytes(10_000_000), true)] {
+        let pace = CopyThrottle::new(rate);
+        write_alone(&pace, USUAL).await;
+        let load = Load { bytes: CHUNK, ..Load::default() };
+        pace.charge(load);
+        assert_eq!(!pace.charge(Load { urgent: true, ..load }).is_zero(), waits);
+        assert!(!pace.charge(load).is_zero());
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_fixed_rate_is_kept_to() {
     let pace = CopyThrottle::new(CopyRate::Bytes(10_000_000));
     let sent = copy(&pace, Duration::from_secs(10), |_| None).await;
@@ -119,6 +131,10 @@ async fn while_somebody_writes_what_is_hard_to_find_or_goes_through_a_log_waits_
     let slept = Duration::from_secs(3600);
     assert!(rests(Load { worked: slept, ..Load::default() }) < Duration::from_secs(10));
     tokio::time::sleep(Duration::from_secs(10)).await;
-    assert_eq!(pace.charge(Load { bytes: CHUNK, logged: 10_000, worked }), Duration::ZERO, "no writes");
+    assert_eq!(
+        pace.charge(Load { bytes: CHUNK, logged: 10_000, worked, urgent: false }),
+        Duration::ZERO,
+        "no writes"
+    );
     assert_eq!(pace.charge(Load::default()), Duration::ZERO);
 }

@@ -264,7 +264,9 @@ impl<M: Machine> Outbound<M> {
     async fn piece(&self, from: Member, id: u64, position: Bytes) -> Result<Piece, PeerError> {
         let view = match locked(&self.sending).get(&id) {
             Some(out) if out.to == from => out.view.clone(),
-            _ => return Err(PeerError::Refused("this snapshot is no longer being sent".into())),
+            _ => {
+                return Err(PeerError::Refused("the leader has abandoned this snapshot; see its log".into()));
+            }
         };
         let chunk = skein_storage::blocking(move || view.chunk(&position, CHUNK_BYTES)).await;
         match chunk.map_err(|e| PeerError::NoResponse(e.to_string()))? {

@@ -53,7 +53,9 @@ impl Retention {
         followers.retain(|&(node, end)| {
             start.max(1) <= end && !is_silent(engine, node) && self.usage(engine, end) < FOLLOWER_USAGE_MAX
         });
-        let held = locked(&self.positions).values().copied().filter(|it| self.usage(engine, *it) < 1.0).min();
+        // A hold is useless once its first entry has been purged.
+        let is_valid = |it: &u64| start <= *it && self.usage(engine, *it) < 1.0;
+        let held = locked(&self.positions).values().copied().filter(is_valid).min();
         followers.into_iter().map(|(_, end)| end).chain(held).min()
     }
 
@@ -80,7 +82,7 @@ impl Hold<'_> {
         locked(&self.retention.positions).insert(self.snapshot, position);
         if position < engine.look(|core| core.ids().start()) {
             return Err("the log entries after the snapshot have been purged; if this recurs, raise \
-                        --copy-rate or --checkpoint-every, or reduce the write load");
+                        --checkpoint-every or a fixed --copy-rate, or reduce the write load");
         }
         Ok(())
     }

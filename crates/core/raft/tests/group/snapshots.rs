@@ -240,3 +240,17 @@ fn a_checkpoint_does_not_force_a_snapshot_on_a_follower_that_lags_briefly() {
         cluster.stop().await;
     });
 }
+
+#[test]
+fn nothing_is_retained_for_a_stalled_copy_that_has_exceeded_the_limit() {
+    story(|| async {
+        let mut cluster = start_slow_copy(2048, SlowCopies { is_adaptive: false }).await;
+        cluster.run(Duration::from_secs(2)).await;
+        cluster.kill(LEARNER).await;
+        for (commands, is_retained) in [(20, true), (1000, false), (20, false)] {
+            write_and_checkpoint(&mut cluster, commands).await;
+            assert_eq!(cluster.group(LEADER).status().log_bytes != 0, is_retained);
+        }
+        cluster.stop().await;
+    });
+}

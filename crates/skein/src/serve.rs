@@ -44,6 +44,7 @@ use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
+use tokio::net::TcpSocket;
 use tokio::sync::watch;
 
 /// The time allowed for in-flight requests to finish after the first signal. The same amount of
@@ -294,9 +295,11 @@ async fn serve(
 
     let metrics = install_metrics();
     let etcd_addrs = config.etcd_addrs.iter_mut().map(|it| &mut it.addr);
+    let mut reserved_ports = Vec::new();
     for addr in [&mut config.http_addr, &mut config.admin_addr].into_iter().chain(etcd_addrs) {
-        settle_port(addr)
+        let socket = reserve_port(addr)
             .map_err(|e| cannot().because(format!("cannot find a free port on {addr}")).because_of(&e))?;
+        reserved_ports.push(socket);
     }
     let share_http_addr = config.share_http_addr.clone().unwrap_or_else(|| config.http_addr.to_string());
     let etcd = config.etcd_addrs.iter().map(|it| skein_etcd::Endpoint {
@@ -407,6 +410,7 @@ async fn serve(
     let worker_bytes = memory::Available::detect(Path::new("/")).bytes / 10;
     let extensions = features::install(&cell, FeatureSettings { credentials, backups, worker_bytes, etcd });
     features::prepare(&extensions).await;
+    drop(reserved_ports);
     let server = match Server::bind(server_config, cell.clone(), extensions, metrics) {
         Ok(server) => server,
         Err(e) => {
@@ -546,12 +550,18 @@ fn suspended_for() -> Duration {
 /// Replaces port 0 with a free port, because the cell announces the address before the server binds
 /// it.
 ///
-/// If another process takes the port before the server binds it, binding fails with an error.
-fn settle_port(addr: &mut SocketAddr) -> io::Result<()> {
-    if addr.port() == 0 {
-        *addr = TcpListener::bind(*addr)?.local_addr()?;
+/// The returned socket reserves the port without accepting connections. Once it is dropped, the
+/// system may assign the port to any other socket, including another one of this server.
+fn reserve_port(addr: &mut SocketAddr) -> io::Result<Option<TcpSocket>> {
+    if addr.port() != 0 {
+        return Ok(None);
     }
-    Ok(())
+    let socket = if addr.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
+    // A child process that is starting may briefly keep the socket open.
+    socket.set_reuseaddr(true)?;
+    socket.bind(*addr)?;
+    *addr = socket.local_addr()?;
+    Ok(Some(socket))
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -744,5 +754,22 @@ pub fn engine_exit(error: &EngineError) -> Exit {
         EngineError::Damaged { .. } => Exit::Damaged,
         EngineError::UnsupportedFormat { .. } => Exit::WrongDirectory,
         _ => Exit::Failed,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::collections::BTreeMap;
+
+    #[test]
+    fn a_reserved_port_is_not_assigned_again() {
+        let mut reserved = BTreeMap::new();
+        for _ in 0..200 {
+            let mut addr = "127.0.0.1:0".parse().unwrap();
+            let socket = reserve_port(&mut addr).unwrap();
+            assert!(reserved.insert(addr, socket).is_none(), "{addr} was assigned twice");
+            assert!(TcpSocket::new_v4().unwrap().bind(addr).is_err(), "{addr} is free");
+        }
     }
 }

@@ -271,8 +271,8 @@ impl<M: Machine> Group<M> {
         let not_leader = || GroupError::NotLeader { leader: self.inner.role.borrow().leader };
         let (term, asked) = engine.update(|core, now| (core.term(), core.confirm(now)));
         let (stamp, end) = asked.map_err(|_: NotTaken| not_leader())?;
-        let answered = self.until(|| engine.look(|core| core.is_confirmed(stamp) || !core.is_leader(term)));
-        if tokio::time::timeout(self.inner.timing.lease, answered).await.is_err() {
+        let confirmed = self.until(|| engine.look(|core| core.is_confirmed(stamp) || !core.is_leader(term)));
+        if tokio::time::timeout(self.inner.timing.lease, confirmed).await.is_err() {
             return Err(GroupError::NoQuorum("a majority did not confirm leadership in time".into()));
         }
         if !engine.look(|core| core.is_leader(term) && core.is_confirmed(stamp)) {

@@ -56,13 +56,13 @@ impl Core {
     /// period. They can then elect another leader and commit without this replica.
     pub(crate) fn others_suffice(&self, now: Instant) -> bool {
         let Role::Leader(leading) = &self.role else { return false };
-        let answers = |node: u64| {
+        let is_responsive = |node: u64| {
             leading.followers.get(&node).is_some_and(|progress| {
                 let sent = self.origin + Duration::from_micros(progress.acked());
                 progress.acked() != 0 && now < sent + self.timing.lease
             })
         };
-        self.membership().is_quorum(answers)
+        self.membership().is_quorum(is_responsive)
     }
 
     /// Whether a follower has persisted the first `end` entries of this leader's log.

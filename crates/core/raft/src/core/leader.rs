@@ -389,7 +389,7 @@ impl Core {
     }
 
     /// Whether this member has acknowledged a message with this stamp or a later one.
-    pub(crate) fn has_answered(&self, node: u64, stamp: u64) -> bool {
+    pub(crate) fn has_responded(&self, node: u64, stamp: u64) -> bool {
         matches!(&self.role, Role::Leader(leading)
             if leading.followers.get(&node).is_some_and(|progress| stamp <= progress.acked()))
     }

@@ -175,8 +175,8 @@ impl Progress {
     /// position to try. If the rejection implies that the follower has lost durable entries,
     /// returns its previous durable position.
     pub(super) fn misses(&mut self, at: u64, end: u64) -> Option<u64> {
-        let answers_probe = matches!(self.state, ProgressState::Probe(_)) && at == self.next;
-        if self.matched < at && (answers_probe || self.state == ProgressState::Stream) {
+        let responds_to_probe = matches!(self.state, ProgressState::Probe(_)) && at == self.next;
+        if self.matched < at && (responds_to_probe || self.state == ProgressState::Stream) {
             self.restart();
             self.next = end.min(at - 1).max(self.matched);
         }

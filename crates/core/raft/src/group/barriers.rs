@@ -8,14 +8,14 @@ use skein_model::locked;
 use std::sync::Mutex;
 use tokio::sync::watch;
 
-type Answer = Option<Result<(), GroupError>>;
+type BarrierResult = Option<Result<(), GroupError>>;
 
 /// The pending read barriers of one replica.
 #[derive(Default)]
 pub(super) struct Barriers {
     /// The barrier that new readers join, until its quorum check starts.
-    next: Mutex<Option<watch::Receiver<Answer>>>,
-    under_way: tokio::sync::Mutex<()>,
+    next: Mutex<Option<watch::Receiver<BarrierResult>>>,
+    in_progress: tokio::sync::Mutex<()>,
 }
 
 impl<M: Machine> Group<M> {
@@ -33,13 +33,13 @@ impl<M: Machine> Group<M> {
         responded.unwrap_or_else(|| Err(GroupError::NoQuorum("no response arrived in time".into())))
     }
 
-    fn ask_next(&self) -> watch::Receiver<Answer> {
+    fn ask_next(&self) -> watch::Receiver<BarrierResult> {
         let (sender, response) = watch::channel(None);
         let group = self.clone();
         tokio::spawn(
             async move {
                 let barriers = &group.inner.barriers;
-                let _one_at_a_time = barriers.under_way.lock().await;
+                let _one_at_a_time = barriers.in_progress.lock().await;
                 // This barrier does not cover readers that arrive later, so they must wait for the
                 // next one.
                 locked(&barriers.next).take();

@@ -103,7 +103,7 @@ impl<M: Machine> Group<M> {
             return self.leave(wanted, ids, voters, at, &status).await;
         }
         if voters != ids {
-            if let Some(waiting) = self.unanswering(&ids) {
+            if let Some(waiting) = self.missing_quorum(&ids) {
                 return Ok(waiting);
             }
             self.change(Change::Vote(ids), &status, at)?;
@@ -153,7 +153,7 @@ impl<M: Machine> Group<M> {
         let is_member = status.members.iter().any(|member| member.replica_id == self.inner.replica_id);
         if is_member && !ids.is_subset(&voters) {
             ids.insert(self.inner.replica_id.0);
-            if let Some(waiting) = self.unanswering(&ids) {
+            if let Some(waiting) = self.missing_quorum(&ids) {
                 return Ok(waiting);
             }
             self.change(Change::Vote(ids), status, at)?;
@@ -183,15 +183,17 @@ impl<M: Machine> Group<M> {
     /// Returns a reason to wait unless a majority of these replicas is responding. Without that
     /// majority, making them the voters would block all commits, including an entry that reverts
     /// the change.
-    fn unanswering(&self, ids: &BTreeSet<u64>) -> Option<Reconcile> {
+    fn missing_quorum(&self, ids: &BTreeSet<u64>) -> Option<Reconcile> {
         let status = self.status();
         let election_timeout = self.inner.timing.lease;
-        let answers = |member: &&MemberStatus| member.silent.is_some_and(|silent| silent <= election_timeout);
+        let is_responsive =
+            |member: &&MemberStatus| member.silent.is_some_and(|silent| silent <= election_timeout);
         let wanted = || status.members.iter().filter(|member| ids.contains(&member.replica_id.0));
-        if ids.len() < 2 * wanted().filter(answers).count() {
+        if ids.len() < 2 * wanted().filter(is_responsive).count() {
             return None;
         }
-        let silent = wanted().filter(|member| !answers(member)).map(|member| member.replica.host.to_string());
+        let silent =
+            wanted().filter(|member| !is_responsive(member)).map(|member| member.replica.host.to_string());
         let silent: Vec<String> = silent.collect();
         Some(Reconcile::Waiting(format!("a majority to respond; no response from {}", silent.join(", "))))
     }

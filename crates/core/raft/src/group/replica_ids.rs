@@ -97,7 +97,7 @@ impl<M: Machine> Group<M> {
             let there = status.members.iter().filter(|member| member.replica == *replica);
             there.map(|member| member.replica_id).collect()
         };
-        let answers = |replica_id: ReplicaId| {
+        let is_responsive = |replica_id: ReplicaId| {
             let member = status.members.iter().find(|member| member.replica_id == replica_id);
             member.is_some_and(|member| member.silent.is_some_and(|silent| silent < election_timeout))
         };
@@ -107,7 +107,7 @@ impl<M: Machine> Group<M> {
             if *replica == inner.me {
                 return (*replica, Ok(inner.replica_id));
             }
-            if let Some(replica_id) = alone.filter(|replica_id| answers(*replica_id)) {
+            if let Some(replica_id) = alone.filter(|replica_id| is_responsive(*replica_id)) {
                 return (*replica, Ok(replica_id));
             }
             let replica_id = match self.who(*replica).await {

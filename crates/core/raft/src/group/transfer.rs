@@ -55,7 +55,7 @@ impl<M: Machine> Group<M> {
         // Probe the target first, because a process that has just exited still appears alive for
         // one lease period. Transferring leadership to it would block writes until the next
         // election.
-        if !self.answers(transferee, term).await {
+        if !self.confirms_readiness(transferee, term).await {
             return Err(GroupError::Membership(format!("{to} is not responding, or is catching up")));
         }
         inner.machine.prepare_transfer().await;
@@ -111,15 +111,15 @@ impl<M: Machine> Group<M> {
 
     /// Probes a member, and waits up to one lease period until it has responded and has persisted
     /// the entries committed so far. A slower member could not take over in time.
-    async fn answers(&self, member: ReplicaId, term: u64) -> bool {
+    async fn confirms_readiness(&self, member: ReplicaId, term: u64) -> bool {
         let engine = &self.inner.engine;
         let Ok((stamp, _)) = engine.update(|core, now| core.confirm(now)) else { return false };
         let committed = engine.look(Core::committed);
-        let answered = || {
-            engine.look(|core| core.has_answered(member.0, stamp) && core.has_written(member.0, committed))
+        let is_ready = || {
+            engine.look(|core| core.has_responded(member.0, stamp) && core.has_written(member.0, committed))
         };
-        let heard = self.until(|| answered() || !engine.look(|core| core.is_leader(term)));
-        tokio::time::timeout(self.inner.timing.lease, heard).await.is_ok() && answered()
+        let heard = self.until(|| is_ready() || !engine.look(|core| core.is_leader(term)));
+        tokio::time::timeout(self.inner.timing.lease, heard).await.is_ok() && is_ready()
     }
 
     /// Returns the ID of the replica at store `to` if it can take over, or an error explaining why

@@ -125,7 +125,7 @@ fn leadership_is_handed_over_in_a_moment() {
 }
 
 #[test]
-fn a_handover_to_a_replica_that_does_not_answer_is_refused_and_the_leader_goes_on() {
+fn a_transfer_to_an_unresponsive_replica_is_rejected_and_the_leader_continues() {
     story(|| async {
         let mut cluster = Cluster::founded(3, 5).await;
         cluster.write(10).await;

@@ -191,7 +191,7 @@ fn members_of_whom_most_died_while_they_learned_are_not_given_the_say() {
 }
 
 #[test]
-fn without_a_quorum_a_change_says_who_does_not_answer() {
+fn without_a_quorum_a_change_names_the_unresponsive_members() {
     story(|| async {
         let mut cluster = Cluster::founded(3, 2).await;
         cluster.add(HostId(4)).await;

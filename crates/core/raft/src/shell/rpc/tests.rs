@@ -102,7 +102,7 @@ proptest! {
     }
 
     #[test]
-    fn answers_travel(yes: bool, bytes: u64) {
+    fn responses_round_trip(yes: bool, bytes: u64) {
         let lineage = Lineage::of_terms(&[(1, 5), (3, 2)]);
         for response in [RebuildResponse::NotNow, RebuildResponse::Yes(lineage), RebuildResponse::Stopped] {
             prop_assert_eq!(RebuildResponse::decode(response.encode()).unwrap(), response);

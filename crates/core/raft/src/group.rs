@@ -26,7 +26,7 @@ use crate::shell::engine::Engine;
 use crate::shell::health::{Failure, Health};
 use crate::shell::inbound::Inbound;
 use crate::shell::outbound::Outbound;
-use crate::shell::retention::Retention;
+use crate::shell::retention::{Purge, Retention};
 use crate::shell::{LogStore, recover};
 use crate::timing::Timing;
 use crate::types::Member;
@@ -101,6 +101,7 @@ struct Inner<M: Machine> {
     role: watch::Receiver<Role>,
     suspended: lease::Suspended,
     barriers: barriers::Barriers,
+    retention: Arc<Retention>,
     outbound: Outbound<M>,
     inbound: Inbound,
     /// Passes received snapshots to the applier.
@@ -166,8 +167,8 @@ impl<M: Machine> Group<M> {
         core.set_run(options.seed);
         let (engine, wanted) =
             Engine::new(member, options.group, options.peers.clone(), store, health, core, place.end());
-        let retention = Retention::new(options.checkpoint_log_bytes);
-        let outbound = Outbound::new(options.seed, options.throttle.clone(), retention);
+        let retention = Retention::new(engine.clone(), options.checkpoint_log_bytes);
+        let outbound = Outbound::new(options.seed, options.throttle.clone(), retention.clone());
         let (received, receiver) = mpsc::channel(1);
         let full = Arc::new(watch::channel(None).0);
         let applier = Applier {
@@ -183,7 +184,7 @@ impl<M: Machine> Group<M> {
         let keeper = crate::group::housekeeping::Housekeeper {
             engine: engine.clone(),
             machine: machine.clone(),
-            outbound: outbound.clone(),
+            retention: retention.clone(),
             log_bytes_max: options.checkpoint_log_bytes,
             checkpoint_due: applier.checkpoint_due.clone(),
             heartbeats_from: options.heartbeats_from,
@@ -208,6 +209,7 @@ impl<M: Machine> Group<M> {
             engine,
             suspended: lease::Suspended::new(options.suspend_clock, options.confirm_reads),
             barriers: barriers::Barriers::default(),
+            retention,
             outbound,
             inbound: Inbound::new(),
             received,
@@ -351,7 +353,7 @@ impl<M: Machine> Group<M> {
             self.inner.engine.fail(error.clone().into());
         }
         done?;
-        housekeeping::purge(&self.inner.engine, &*self.inner.machine, &self.inner.outbound.retention, None);
+        self.inner.retention.purge(self.inner.machine.durable_position(), Purge::Forced);
         Ok(())
     }
 

@@ -275,6 +275,7 @@ impl Cohort {
         // log has been dropped and this check fails.
         self.check_change_log(given, change_log)?;
         self.inner.shared.change_logs.read(change_log, &start, read.next.as_ref(), since, logged);
+        // An export is never urgent, because the importer fetches the change log during its pauses.
         let load = Load { bytes: read.bytes.len(), logged: read.rows, worked, urgent: false };
         let charge = |throttle: &Arc<dyn Throttle>| throttle.charge(load);
         let wait = self.inner.throttle.as_ref().map_or(Duration::ZERO, charge);

@@ -142,12 +142,13 @@ impl CopyThrottle {
             }
         };
         self.metrics.bytes.increment(load.bytes as u64);
-        self.metrics.rate.set(rate.unwrap_or(0.0));
+        let is_exempt = load.urgent && self.wanted == CopyRate::Adaptive;
+        self.metrics.rate.set(rate.filter(|_| !is_exempt).unwrap_or(0.0));
         let Some(rate) = rate else {
             state.next = None;
             return Duration::ZERO;
         };
-        if load.urgent && self.wanted == CopyRate::Adaptive {
+        if is_exempt {
             return Duration::ZERO;
         }
         // Unused capacity does not accumulate, so there are no bursts.

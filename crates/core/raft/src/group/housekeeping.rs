@@ -4,8 +4,7 @@ use crate::core::heartbeats::heartbeat_after;
 use crate::machine::{Machine, MachineError};
 use crate::shell::engine::Engine;
 use crate::shell::health::Failure;
-use crate::shell::outbound::Outbound;
-use crate::shell::retention::Retention;
+use crate::shell::retention::{Purge, Retention};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -17,15 +16,11 @@ const TICK: Duration = Duration::from_millis(500);
 /// The interval between blank entries in an idle group with an unavailable voter.
 const BLANK_AFTER: Duration = Duration::from_secs(2);
 
-/// The log may grow to this multiple of its usual size to retain entries for a lagging follower.
-/// Beyond that, the follower needs a snapshot.
-const KEEP_FOR_THE_SLOW: u64 = 4;
-
 /// Checkpoints the state machine and purges the log whenever the log has grown enough.
 pub(crate) struct Housekeeper<M: Machine> {
     pub(crate) engine: Arc<Engine>,
     pub(crate) machine: Arc<M>,
-    pub(crate) outbound: Outbound<M>,
+    pub(crate) retention: Arc<Retention>,
     /// The size of the log, in bytes, at which a checkpoint is due.
     pub(crate) log_bytes_max: u64,
     /// The position that the next checkpoint must reach, however short the log is.
@@ -83,41 +78,12 @@ impl<M: Machine> Housekeeper<M> {
                     }
                 }
             }
-            // When a snapshot transfer ends, complete any purge that it has delayed.
-            let retention = &self.outbound.retention;
-            let is_retained = retention.is_held();
+            // When a copy ends, complete any purge that it has delayed.
+            let is_retained = self.retention.is_held();
             if is_long || was_retained && !is_retained {
-                purge(&self.engine, &*self.machine, retention, self.slowest_follower());
+                self.retention.purge(self.machine.durable_position(), Purge::Routine);
             }
             was_retained = is_retained;
         }
-    }
-
-    /// The index of the first entry that a follower lacks, unless the log is too long to retain it.
-    fn slowest_follower(&self) -> Option<u64> {
-        if self.log_bytes_max.saturating_mul(KEEP_FOR_THE_SLOW) <= self.engine.log.bytes_live() {
-            return None;
-        }
-        // Only a leader has this information. Skip followers that are receiving a snapshot, and
-        // empty followers that will receive one, because they do not need earlier entries.
-        let followers = self.engine.look(|core| core.followers());
-        let waits =
-            followers.into_iter().filter(|(node, end)| 0 < *end && self.outbound.progress(*node).is_none());
-        waits.map(|(_, end)| end).min()
-    }
-}
-
-/// Purges the entries that the state machine has persisted, except those that `retention` needs
-/// and those from index `keep_from` onwards.
-pub(crate) fn purge<M: Machine>(
-    engine: &Arc<Engine>,
-    machine: &M,
-    retention: &Retention,
-    keep_from: Option<u64>,
-) {
-    let durable = machine.durable_position();
-    let end = retention.first_needed(engine).into_iter().chain(keep_from).fold(durable, u64::min);
-    if let Some(last) = end.checked_sub(1) {
-        engine.purge(last);
     }
 }

@@ -10,13 +10,13 @@ use crate::codec::{Place, decode_place};
 use crate::machine::{CommittedEntry, Machine, Staging as _, View as _};
 use crate::shell::applier::placed;
 use crate::shell::outbound::{Load, Throttle};
+use crate::shell::retention::Hold;
 use crate::shell::{LogStore, durably};
 use crate::types::{LogEntry, LogId};
 use skein_model::planted::{self, Bug};
 use skein_storage::blocking;
 use skein_storage::log::GroupLog;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 /// Why a copy failed. The original replica is unchanged.
 pub type RelocationError = Box<dyn std::error::Error + Send + Sync>;
@@ -34,13 +34,13 @@ pub struct Relocation<M: Machine> {
     copy: M,
     /// The applied state of the copy.
     place: Place,
+    _hold: Hold,
 }
 
 impl<M: Machine> Relocation<M> {
     /// Prepares a copy of the replica into an empty state machine.
     pub fn new(group: Group<M>, copy: M) -> Relocation<M> {
-        group.inner.engine.log_holds.fetch_add(1, Ordering::SeqCst);
-        Relocation { group, copy, place: Place::default() }
+        Relocation { _hold: group.inner.retention.hold_all(), group, copy, place: Place::default() }
     }
 
     /// Copies the state machine durably, while the replica runs. `wanted` is called before each
@@ -52,6 +52,8 @@ impl<M: Machine> Relocation<M> {
     ) -> Result<(), RelocationError> {
         let view = Arc::new(self.group.inner.machine.view().await?);
         let place = view.place().ok_or("the replica has not received its rows yet")?;
+        let end = decode_place(place.clone())?.end();
+        let (mut bytes_copied, bytes_total) = (0, view.bytes_estimate());
         let mut staged = self.copy.stage().await?;
         let mut next = bytes::Bytes::new();
         loop {
@@ -61,7 +63,9 @@ impl<M: Machine> Relocation<M> {
             let view = view.clone();
             let Some(chunk) = blocking(move || view.chunk(&next, CHUNK_BYTES)).await?? else { break };
             if let Some(throttle) = throttle {
-                let load = Load { bytes: chunk.bytes.len(), ..Load::default() };
+                bytes_copied += chunk.bytes.len() as u64;
+                let urgent = self.group.inner.retention.is_urgent(end, bytes_copied, bytes_total);
+                let load = Load { bytes: chunk.bytes.len(), urgent, ..Load::default() };
                 tokio::time::sleep(throttle.charge(load)).await;
             }
             staged.write(chunk.bytes).await?;
@@ -149,11 +153,5 @@ impl<M: Machine> Relocation<M> {
             durably(|done| target.save_vote(&vote, done)).await?;
         }
         Ok(())
-    }
-}
-
-impl<M: Machine> Drop for Relocation<M> {
-    fn drop(&mut self) {
-        self.group.inner.engine.log_holds.fetch_sub(1, Ordering::SeqCst);
     }
 }

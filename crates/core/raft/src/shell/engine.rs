@@ -97,9 +97,6 @@ pub(crate) struct Engine {
     pub(crate) health: Health,
     state: Mutex<EngineState>,
     role: watch::Sender<Role>,
-    /// The number of in-progress copies to other drives. The log is not purged while this is
-    /// non-zero.
-    pub(crate) log_holds: AtomicU64,
     /// The number of applied entries.
     applied: AtomicU64,
     /// The log position that a reader is waiting for.
@@ -143,7 +140,6 @@ impl Engine {
             role: watch::channel(Role::default()).0,
             applied: AtomicU64::new(applied),
             wanted: AtomicU64::new(0),
-            log_holds: AtomicU64::new(0),
             deadline: Notify::new(),
             committed: Notify::new(),
             changed: Notify::new(),
@@ -450,14 +446,14 @@ impl Engine {
         });
     }
 
-    /// Purges the log up to `index`, which the state machine has already persisted.
-    pub(crate) fn purge(self: &Arc<Engine>, index: u64) {
+    /// Purges the log up to `index`, which the state machine has already persisted. Only
+    /// [`Retention`](super::retention::Retention) may call this.
+    pub(super) fn purge(self: &Arc<Engine>, index: u64) {
         self.step(|state, _, later| {
             let Some(last) = state.core.ids().get(index).filter(|last| last.index < self.applied()) else {
                 return;
             };
-            let is_held = 0 < self.log_holds.load(Ordering::SeqCst);
-            if is_held || last.index < state.core.ids().start() || !state.owed.is_empty() {
+            if last.index < state.core.ids().start() || !state.owed.is_empty() {
                 return;
             }
             match self.log.purge(&state.core.ids().lineage_of(last), Box::new(|_| ())) {

@@ -41,7 +41,7 @@ pub struct Load {
     pub logged: u64,
     /// The time spent finding the rows, in excess of the cost of a sequential read.
     pub worked: Duration,
-    /// Whether the copy may have to start again unless it speeds up.
+    /// Whether the copy must speed up to limit the growth of the log.
     pub urgent: bool,
 }
 
@@ -85,17 +85,6 @@ struct Out<V> {
     speed: Speed,
     /// The bytes that have been read for the receiver.
     sent: u64,
-    /// The latest [`Retention::usage`] of the entries after the snapshot.
-    log_usage: f64,
-}
-
-impl<V> Out<V> {
-    /// Whether the transfer is behind a schedule that completes it before half of the log retention
-    /// limit is used. The first eighth is ignored, so that most transfers are never urgent.
-    fn is_urgent(&self) -> bool {
-        let done = (self.sent as f64 / self.progress.bytes_total as f64).min(1.0);
-        (1.0 + 3.0 * done) / 8.0 < self.log_usage
-    }
 }
 
 /// The snapshots being sent, by ID. Clones share them.
@@ -103,7 +92,7 @@ pub(crate) struct Outbound<M: Machine> {
     sending: Arc<Mutex<BTreeMap<u64, Out<M::View>>>>,
     next: Arc<AtomicU64>,
     throttle: Option<Arc<dyn Throttle>>,
-    pub(crate) retention: Retention,
+    retention: Arc<Retention>,
 }
 
 impl<M: Machine> Clone for Outbound<M> {
@@ -128,7 +117,11 @@ impl<M: Machine> Drop for Kept<'_, M> {
 
 impl<M: Machine> Outbound<M> {
     /// `seed` should differ between runs, so that two snapshots never have the same ID.
-    pub(crate) fn new(seed: u64, throttle: Option<Arc<dyn Throttle>>, retention: Retention) -> Outbound<M> {
+    pub(crate) fn new(
+        seed: u64,
+        throttle: Option<Arc<dyn Throttle>>,
+        retention: Arc<Retention>,
+    ) -> Outbound<M> {
         Outbound { sending: Arc::default(), next: Arc::new(AtomicU64::new(seed)), throttle, retention }
     }
 
@@ -146,15 +139,15 @@ impl<M: Machine> Outbound<M> {
             tracing::warn!(to = %to.replica.host, group = %engine.group, why, "cannot send a snapshot; retrying");
         };
         let transfer = async {
-            let hold = self.retention.hold(self.next.fetch_add(1, Ordering::Relaxed));
-            let sent = self.send_one(&engine, &machine, to, term, &hold).await;
+            let mut hold = self.retention.hold();
+            let sent = self.send_one(&engine, &machine, to, term, &mut hold).await;
             let end = sent.inspect_err(|why| warn(why)).ok();
             if end.is_none() {
                 tokio::time::sleep(PAUSE).await;
             }
             engine.update(|core, _| core.snapshot_ended(to.replica_id, end));
             if let Some(end) = end {
-                retain_until_caught_up(&engine, to, end, &hold).await.unwrap_or_else(warn);
+                retain_until_caught_up(&engine, to, end, &mut hold).await.unwrap_or_else(warn);
             }
         };
         let mut role = engine.role();
@@ -173,7 +166,7 @@ impl<M: Machine> Outbound<M> {
         machine: &M,
         to: Member,
         term: u64,
-        hold: &Hold<'_>,
+        hold: &mut Hold,
     ) -> Result<u64, String> {
         let turns = self.throttle.as_ref().and_then(|throttle| throttle.turns());
         // The semaphore is never closed.
@@ -183,13 +176,13 @@ impl<M: Machine> Outbound<M> {
         };
         // Snapshots are also offered to followers that are down, and those must not pin the log.
         if !is_silent(engine, to.replica_id) {
-            hold.retain_from(engine, engine.applied())?;
+            hold.retain_from(engine.applied())?;
         }
         let view = Arc::new(machine.view().await.map_err(|error| error.to_string())?);
         let place = view.place().ok_or("the store is empty")?;
         let place = decode_place(place).map_err(|error| error.to_string())?;
         let last = place.last.ok_or("the store is empty")?;
-        let id = hold.snapshot;
+        let id = self.next.fetch_add(1, Ordering::Relaxed);
         let (bytes_total, index) = (view.bytes_estimate(), last.index);
         let place = Place { origin: Origin::Received, ..place };
         let lineage = engine.look(|core| core.ids().lineage_of(last));
@@ -203,8 +196,7 @@ impl<M: Machine> Outbound<M> {
             bytes_per_second: None,
             index,
         };
-        locked(&self.sending)
-            .insert(id, Out { view, to, progress, speed: Speed::default(), sent: 0, log_usage: 0.0 });
+        locked(&self.sending).insert(id, Out { view, to, progress, speed: Speed::default(), sent: 0 });
         let _kept = Kept(self, id);
         // Use a shorter timeout until the follower first responds, because keeping the snapshot
         // view open costs memory and disk space.
@@ -220,12 +212,10 @@ impl<M: Machine> Outbound<M> {
                         Installing::Done => return Ok(index + 1),
                         Installing::Failed { why } => return Err(why),
                         Installing::Working { bytes, rows } => {
-                            hold.retain_from(engine, index + 1)?;
-                            let log_usage = self.retention.usage(engine, index + 1);
+                            hold.retain_from(index + 1)?;
                             if let Some(out) = locked(&self.sending).get_mut(&id) {
                                 (out.progress.bytes, out.progress.rows) = (bytes, rows);
                                 out.speed.note(Instant::now(), bytes);
-                                out.log_usage = log_usage;
                             }
                             continue;
                         }
@@ -275,7 +265,7 @@ impl<M: Machine> Outbound<M> {
                 if let Some(throttle) = &self.throttle {
                     let urgent = locked(&self.sending).get_mut(&id).is_some_and(|out| {
                         out.sent += chunk.bytes.len() as u64;
-                        out.is_urgent()
+                        self.retention.is_urgent(out.progress.index + 1, out.sent, out.progress.bytes_total)
                     });
                     let wait = throttle.charge(Load { bytes: chunk.bytes.len(), urgent, ..Load::default() });
                     if !wait.is_zero() {
@@ -296,11 +286,11 @@ async fn retain_until_caught_up(
     engine: &Engine,
     to: Member,
     mut position: u64,
-    hold: &Hold<'_>,
+    hold: &mut Hold,
 ) -> Result<(), &'static str> {
     let mut advanced = Instant::now();
     while advanced.elapsed() <= SILENCE_MAX {
-        hold.retain_from(engine, position)?;
+        hold.retain_from(position)?;
         let committed = engine.look(|core| core.committed());
         tokio::time::sleep(RETRY).await;
         let progress = engine.look(|core| core.member_progress(to.replica_id, Instant::now()));

@@ -1,8 +1,9 @@
 //! Replicas that lag, either slightly or by more than the log retains.
 
 use crate::cluster::{Cluster, seeds, story};
+use crate::machine::{ListMachine, Store};
 use skein_model::HostId;
-use skein_raft::{Load, Throttle};
+use skein_raft::{Load, Relocation, Throttle};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -253,4 +254,38 @@ fn nothing_is_retained_for_a_stalled_copy_that_has_exceeded_the_limit() {
         }
         cluster.stop().await;
     });
+}
+
+/// Copies 30 chunks to another drive during writes and checkpoints, and checks the copy. Returns
+/// the largest size of the log, as a multiple of the size that triggers a checkpoint.
+async fn relocate_under_load(throttle: SlowCopies) -> u64 {
+    let mut cluster = Cluster::of(0, 0).await;
+    cluster.checkpoint_log_bytes = 2048;
+    cluster.add(LEADER).await;
+    let (group, target) = (cluster.group(LEADER).clone(), Store::default());
+    group.initialise(&cluster.replicas([1])).await.unwrap();
+    write_and_checkpoint(&mut cluster, 210).await;
+    let mut relocation = Relocation::new(group.clone(), ListMachine::open(target.clone()));
+    let copy = tokio::spawn(async move { relocation.copy_state(Some(&throttle), || true).await });
+    let mut peak = 0;
+    for _ in 0..80 {
+        write_and_checkpoint(&mut cluster, 20).await;
+        peak = peak.max(group.status().log_bytes / cluster.checkpoint_log_bytes);
+    }
+    assert_eq!(group.status().log_bytes, 0);
+    cluster.stop().await;
+    copy.await.unwrap().unwrap();
+    let copied = ListMachine::open(target).state().applied;
+    assert!(210 < copied.len() && group.machine().state().applied.starts_with(&copied));
+    peak
+}
+
+#[test]
+fn an_adaptive_copy_to_another_drive_limits_the_growth_of_the_log() {
+    story(|| async { assert!(relocate_under_load(SlowCopies { is_adaptive: true }).await < 16) });
+}
+
+#[test]
+fn a_copy_to_another_drive_finishes_however_much_is_written() {
+    story(|| async { assert!(16 < relocate_under_load(SlowCopies { is_adaptive: false }).await) });
 }

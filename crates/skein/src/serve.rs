@@ -30,7 +30,7 @@ use skein_cli::units::{Bytes, CopyRate};
 use skein_cli::{import, output};
 use skein_client::Token;
 use skein_model::HostId;
-use skein_server::{Access, BindError, Server, ServerConfig, install_metrics};
+use skein_server::{Access, BindError, ReservedPort, Server, ServerConfig, install_metrics};
 use skein_storage::disk::HeldDir;
 use skein_storage::drives::DrivesError;
 use skein_storage::engine::EngineError;
@@ -38,13 +38,11 @@ use skein_storage::log::LogError;
 use skein_storage::rows::RowsError;
 use skein_transport::StartError;
 use std::ffi::OsString;
-use std::io;
 use std::net::{SocketAddr, TcpListener};
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
-use tokio::net::TcpSocket;
 use tokio::sync::watch;
 
 /// The time allowed for in-flight requests to finish after the first signal. The same amount of
@@ -295,11 +293,14 @@ async fn serve(
 
     let metrics = install_metrics();
     let etcd_addrs = config.etcd_addrs.iter_mut().map(|it| &mut it.addr);
+    // Replace port 0 now, because the cell announces the addresses before the server binds them.
+    let addrs = [&mut config.http_addr, &mut config.admin_addr].into_iter().chain(etcd_addrs);
     let mut reserved_ports = Vec::new();
-    for addr in [&mut config.http_addr, &mut config.admin_addr].into_iter().chain(etcd_addrs) {
-        let socket = reserve_port(addr)
+    for addr in addrs.filter(|addr| addr.port() == 0) {
+        let port = ReservedPort::new(*addr)
             .map_err(|e| cannot().because(format!("cannot find a free port on {addr}")).because_of(&e))?;
-        reserved_ports.push(socket);
+        *addr = port.addr;
+        reserved_ports.push(port);
     }
     let share_http_addr = config.share_http_addr.clone().unwrap_or_else(|| config.http_addr.to_string());
     let etcd = config.etcd_addrs.iter().map(|it| skein_etcd::Endpoint {
@@ -410,7 +411,6 @@ async fn serve(
     let worker_bytes = memory::Available::detect(Path::new("/")).bytes / 10;
     let extensions = features::install(&cell, FeatureSettings { credentials, backups, worker_bytes, etcd });
     features::prepare(&extensions).await;
-    drop(reserved_ports);
     let server = match Server::bind(server_config, cell.clone(), extensions, metrics) {
         Ok(server) => server,
         Err(e) => {
@@ -418,6 +418,7 @@ async fn serve(
             return Err(in_use(&args.dir, &e));
         }
     };
+    drop(reserved_ports);
     let peer = cell.monitor().peers().into_iter().find(|peer| peer.is_me).and_then(|peer| peer.peer_addr);
     let addrs = Addresses { http: server.http_addr(), admin: server.admin_addr() };
     output::out(welcome(&args.dir, identity, &config, &addrs, peer.as_deref()));
@@ -545,23 +546,6 @@ fn suspended_for() -> Duration {
     // suspended.
     let with_sleep = since(clock_gettime(ClockId::Boottime));
     with_sleep.saturating_sub(since(clock_gettime(ClockId::Monotonic)))
-}
-
-/// Replaces port 0 with a free port, because the cell announces the address before the server binds
-/// it.
-///
-/// The returned socket reserves the port without accepting connections. Once it is dropped, the
-/// system may assign the port to any other socket, including another one of this server.
-fn reserve_port(addr: &mut SocketAddr) -> io::Result<Option<TcpSocket>> {
-    if addr.port() != 0 {
-        return Ok(None);
-    }
-    let socket = if addr.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
-    // A child process that is starting may briefly keep the socket open.
-    socket.set_reuseaddr(true)?;
-    socket.bind(*addr)?;
-    *addr = socket.local_addr()?;
-    Ok(Some(socket))
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -754,22 +738,5 @@ pub fn engine_exit(error: &EngineError) -> Exit {
         EngineError::Damaged { .. } => Exit::Damaged,
         EngineError::UnsupportedFormat { .. } => Exit::WrongDirectory,
         _ => Exit::Failed,
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use std::collections::BTreeMap;
-
-    #[test]
-    fn a_reserved_port_is_not_assigned_again() {
-        let mut reserved = BTreeMap::new();
-        for _ in 0..200 {
-            let mut addr = "127.0.0.1:0".parse().unwrap();
-            let socket = reserve_port(&mut addr).unwrap();
-            assert!(reserved.insert(addr, socket).is_none(), "{addr} was assigned twice");
-            assert!(TcpSocket::new_v4().unwrap().bind(addr).is_err(), "{addr} is free");
-        }
     }
 }

@@ -34,7 +34,7 @@ mod server;
 mod state;
 
 pub use config::{Access, AllowedOrigins, RequestConfig, ServerConfig};
-pub use server::{BindError, Server};
+pub use server::{BindError, ReservedPort, Server};
 pub use state::State;
 pub use state::extensions::{AwaitCopies, Extensions, FoundValue, Replication, ValueRequest, ValueRequests};
 pub use state::listeners::{Caller, Client, Listener, ListenerHandler};

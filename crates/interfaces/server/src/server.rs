@@ -51,6 +51,27 @@ const CONNECTIONS_MIN: usize = 64;
 /// retry.
 const BACKLOG: u32 = 4096;
 
+/// A port for a server that starts later. While this value exists, Linux does not assign the port
+/// to a socket that requests port 0, but a server in any process can listen on it.
+pub struct ReservedPort {
+    /// The address, with the actual port.
+    pub addr: SocketAddr,
+    _socket: Option<TcpSocket>,
+}
+
+impl ReservedPort {
+    /// Reserves the port of `addr`, or any free port if it is 0.
+    ///
+    /// # Errors
+    ///
+    /// The system's error if the address cannot be bound.
+    pub fn new(addr: SocketAddr) -> io::Result<ReservedPort> {
+        let socket = bind_socket(addr)?;
+        // On macOS and the BSDs, an open socket would prevent the server from binding the address.
+        Ok(ReservedPort { addr: socket.local_addr()?, _socket: cfg!(target_os = "linux").then_some(socket) })
+    }
+}
+
 /// The sockets of a port, and its handler if it belongs to a feature.
 type BoundPort = (Vec<TcpListener>, Option<ListenerHandler>);
 
@@ -210,13 +231,17 @@ fn listen(
     Ok((listeners, bound))
 }
 
-fn listen_on(addr: SocketAddr) -> io::Result<(TcpListener, SocketAddr)> {
+fn bind_socket(addr: SocketAddr) -> io::Result<TcpSocket> {
     let socket = if addr.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
-    // Allow the port to be rebound as soon as the previous process exits, even while old
-    // connections linger.
+    // Allow the port to be bound while it is reserved, or while connections of a previous process
+    // linger.
     socket.set_reuseaddr(true)?;
     socket.bind(addr)?;
-    let listener = socket.listen(BACKLOG)?;
+    Ok(socket)
+}
+
+fn listen_on(addr: SocketAddr) -> io::Result<(TcpListener, SocketAddr)> {
+    let listener = bind_socket(addr)?.listen(BACKLOG)?;
     let bound = listener.local_addr()?;
     Ok((listener, bound))
 }
@@ -237,6 +262,19 @@ async fn sweep(state: Arc<State>) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[cfg(target_os = "linux")]
+    #[tokio::test]
+    async fn a_reserved_port_is_available_only_to_a_server() {
+        let mut reserved = std::collections::BTreeMap::new();
+        for _ in 0..200 {
+            let port = ReservedPort::new("127.0.0.1:0".parse().unwrap()).unwrap();
+            let addr = port.addr;
+            assert!(reserved.insert(addr, port).is_none(), "{addr} was assigned twice");
+            assert!(TcpSocket::new_v4().unwrap().bind(addr).is_err(), "{addr} is free");
+            listen_on(addr).unwrap();
+        }
+    }
 
     #[test]
     fn connections_leave_open_files_to_the_store() {

@@ -8,13 +8,13 @@ use super::{POLL, START_WITHIN, patiently, this_binary};
 use crate::memory::BUDGET_BYTES_MIN;
 use rustix::process::{Pid, Signal, WaitOptions, kill_process, waitpid};
 use skein_model::{HostId, locked};
+use skein_server::ReservedPort;
 use std::fs::{self, File};
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::process::Child;
 use std::sync::Mutex;
-use tokio::net::TcpSocket;
 use tokio::sync::watch;
 
 /// The maximum number of peers in a demo.
@@ -98,19 +98,10 @@ pub(super) struct Processes {
     /// Whether peers use consecutive ports starting at the defaults, where available.
     usual_ports: bool,
     peers: Mutex<Vec<DemoPeer>>,
-    /// The sockets from [`reserve`] that hold every peer's ports.
-    reserved: Mutex<Vec<TcpSocket>>,
+    /// Every peer's ports, which stay reserved while the peer is down.
+    reserved: Mutex<Vec<ReservedPort>>,
     serving: Mutex<Option<HostId>>,
     second_cell: Mutex<Option<Child>>,
-}
-
-/// Binds a port on loopback without listening. A peer can still listen on it, but the system does
-/// not hand it to another process before the peer has started, or while the peer is down.
-fn reserve(port: u16) -> io::Result<(SocketAddr, TcpSocket)> {
-    let socket = TcpSocket::new_v4()?;
-    socket.set_reuseaddr(true)?;
-    socket.bind((Ipv4Addr::LOCALHOST, port).into())?;
-    Ok((socket.local_addr()?, socket))
 }
 
 impl Processes {
@@ -162,9 +153,11 @@ impl Processes {
         let mut reserved = locked(&self.reserved);
         let mut free = |usual: u16| -> Result<SocketAddr, String> {
             let port = if self.usual_ports { usual } else { 0 };
-            let (addr, socket) =
+            let reserve = |port| ReservedPort::new((Ipv4Addr::LOCALHOST, port).into());
+            let port =
                 reserve(port).or_else(|_| reserve(0)).map_err(|e| format!("cannot find a free port: {e}"))?;
-            reserved.push(socket);
+            let addr = port.addr;
+            reserved.push(port);
             Ok(addr)
         };
         for index in before..before + u16::from(count) {

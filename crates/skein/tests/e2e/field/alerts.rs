@@ -505,6 +505,10 @@ fn a_voter_cannot_be_revoked_while_the_quorum_needs_it() {
     assert!(!output.status.success() && said(&output).contains("is not responding"), "{output:?}");
     first.put("/table/0x1?key=a", "1");
     first.command(&["forget", THIRD, "--revoke", "--yes"]);
+    // A revoked host cannot return, so the alert must not suggest starting it.
+    within(|| {
+        first.status().to_string().contains("was revoked; next: apply an atlas without it").then_some(())
+    });
 }
 
 #[test]

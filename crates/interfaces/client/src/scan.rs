@@ -497,7 +497,7 @@ struct Line<'a> {
 
 /// The encoding of a non-JSON value.
 #[derive(Deserialize)]
-#[serde(rename_all = "camelCase", deny_unknown_fields)]
+#[serde(rename_all = "camelCase")]
 struct Typed<'a> {
     #[serde(borrow)]
     content_type: Cow<'a, str>,
@@ -551,6 +551,13 @@ mod tests {
         assert_eq!(got.value, Some(crate::rows::typed("image/png", &b"\x89"[..])));
         let json = row(r#"{"key":"a","time":7,"value":{"contentType":"a/b","base64":""}}"#, Pick::Latest);
         assert_eq!(json.unwrap().value.unwrap().bytes, r#"{"contentType":"a/b","base64":""}"#);
+    }
+
+    #[test]
+    fn fields_from_a_later_server_are_ignored() {
+        let line = r#"{"key":"a","time":7,"new":1,"encoded":true,
+            "value":{"contentType":"a/b","base64":"eA==","new":1}}"#;
+        assert_eq!(row(line, Pick::Latest).unwrap().value, Some(crate::rows::typed("a/b", &b"x"[..])));
     }
 
     #[test]

@@ -13,7 +13,7 @@ SIDE_MAX = 64
 
 
 @app.handler(on="photos@uploaded")
-def shrink(image, db):
+def shrink(image: bytes, db: skein_app.Db) -> None:
     head = re.match(rb"P5\s+(\d+)\s+(\d+)\s+255\s", image)
     if not head:
         raise skein_app.Refused(415, "that is no binary PGM")

@@ -39,6 +39,14 @@ test("a server from PATH is removed when its owner is killed", { timeout: 120_00
   await assert.rejects(fetch(url));
 });
 
+test("a server occupies less than 10 MB", async (t) => {
+  const code = `const { spawnSync } = await import("node:child_process");
+    process.stderr.write(spawnSync("du", ["-sk", process.env.TMPDIR]).stdout);
+    await server.stop();`;
+  const { stderr } = await run(t, "bin", code);
+  assert.ok(Number.parseInt(stderr, 10) * 1024 < 10e6, stderr);
+});
+
 test("a missing binary is reported", async (t) => {
   const { stderr, files } = await run(t, "bin", "", { SKEIN: "/missing/skein" });
   assert.match(stderr, /the test server \(\/missing\/skein\) did not start: .*(not found|No such)/);

@@ -79,6 +79,8 @@ tar -xzf "$OUT"/*-linux.tar.gz --strip-components 1 -C "$WORK/archive"
 
 for check in "${runnable[@]}"; do
   echo "== $check ($SECONDS s)"
+  # Compile outside the namespace, which has a time limit and no network.
+  case $check in tutorials | installed) cargo test --quiet --locked --workspace --test e2e --no-run ;; esac
   # These two make their own namespaces, and the image's build needs Debian's packages.
   if [ "$check" = image ] || [ "$check" = debian ]; then dist/tests/checks.sh "$check"
   else isolated dist/tests/checks.sh "$check"; fi

@@ -56,10 +56,11 @@ check_archive() {
   start_write_stop ./skein
 }
 
-# Runs the tutorials whose names start with $1, using ./skein.
+# Runs the tutorials whose names start with $1, using ./skein. docs/test.sh and .ci/long run
+# the two that need large tools.
 follow_tutorials() {
   SKEIN=$PWD/skein env -C "$CHECKOUT" cargo test --quiet --offline --workspace --test e2e "tutorial::$1" \
-    2>&1 | tee tutorials.log
+    -- --skip notebook --skip kubernetes 2>&1 | tee tutorials.log
   grep -q '^test result: ok. [1-9]' tutorials.log
 }
 

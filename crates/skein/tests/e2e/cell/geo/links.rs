@@ -3,8 +3,9 @@
 use super::commands::has;
 use super::world::{World, ended, eventually, stub};
 use crate::support::wire::ask;
-use crate::support::{get, http, put, run, skein};
+use crate::support::{get, http, put, run, said, skein};
 use serde_json::json;
+use skein_model::version::next;
 use std::net::TcpListener;
 
 /// Waits until the link to osl is blocked for the given reason, and checks that no rows have
@@ -74,7 +75,40 @@ fn a_link_needs_a_trusted_certificate_and_a_token_for_its_group() {
 }
 
 #[test]
-fn no_row_travels_between_different_releases_or_tables_with_different_ids() {
+fn adjacent_releases_replicate_and_switch_over_before_and_after_finalisation() {
+    let mut world = World::start(&["ams", "osl"]);
+    world.join();
+    let exchange = |world: &World, phase: &str| {
+        world.wait_until_linked();
+        for (from, to) in [("ams", "osl"), ("osl", "ams")] {
+            let key = format!("{phase}-{from}");
+            for table in ["orders", "carts"] {
+                let write = || http(&world.server(from).http, "PUT", &format!("/{table}/{key}"), &[], "1");
+                eventually("the write succeeds", || write().status == 200);
+                eventually("the row arrives", || world.rows(to, table).contains_key(&key));
+            }
+            ended(0, &world.group(from, &["switchover", "shop", "--to", to]));
+        }
+    };
+    world.upgrade("ams");
+    exchange(&world, "upgraded");
+
+    let ams = world.server("ams");
+    eventually("ams finalises", || {
+        ask(&ams.admin, "POST", "/admin/upgrade/finalize", &[], b"").status == 200
+    });
+    let is_finalised = |name| {
+        let status = run(&["status", "--url", &world.server(name).admin_url()]);
+        said(&status).contains(&format!("\ncell version {}", next::VERSION))
+    };
+    eventually("ams uses the new formats", || is_finalised("ams"));
+    exchange(&world, "finalised");
+    assert!(!is_finalised("osl"));
+    world.become_equal();
+}
+
+#[test]
+fn no_row_travels_between_incompatible_releases_or_tables_with_different_ids() {
     let world = World::start(&["ams", "osl"]);
     let (ams, osl) = (world.server("ams"), world.server("osl"));
     let schema = "table orders { id: 7; }; table carts { id: 2; };";

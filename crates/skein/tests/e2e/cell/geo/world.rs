@@ -2,13 +2,13 @@
 //! writes orders, but all cells write carts. Links go through relays, so that tests can cut them.
 #![allow(dead_code, reason = "each test uses its own part")]
 
-use crate::support::start::own_loopback;
-use crate::support::{Server, get, http, run, said};
+use crate::support::start::{Starting, own_loopback};
+use crate::support::{Server, get, http, next_release, run, said};
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::{Shutdown, TcpListener, TcpStream};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Output;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
@@ -201,12 +201,23 @@ impl World {
 
     /// Like [`World::restart`], but with extra flags. The directory may now hold a different cell.
     pub fn restart_with(&mut self, name: &str, more: &[&str]) {
+        self.restart_using(name, more, Server::start);
+    }
+
+    /// Like [`World::restart`], but the cell runs the fictitious next release.
+    pub fn upgrade(&mut self, name: &str) {
+        self.restart_using(name, &[], |flags, dir| {
+            Starting::spawn_as(next_release(), flags, dir).ready().unwrap()
+        });
+    }
+
+    fn restart_using(&mut self, name: &str, more: &[&str], start: fn(&[&str], &Path) -> Server) {
         let (position, dir) = (self.position(name), self.dir(name));
         let member = &mut self.members[position];
         member.server = None;
         let mut flags = vec!["--solo", "--http-addr", &member.addrs[0], "--admin-addr", &member.addrs[1]];
         flags.extend(self.flags.iter().map(String::as_str).chain(more.iter().copied()));
-        let server = Server::start(&flags, &dir);
+        let server = start(&flags, &dir);
         member.id = server.status()["cell"].as_str().unwrap_or(&member.id).to_owned();
         member.server = Some(server);
     }

@@ -239,6 +239,8 @@ mod tests {
         Job { table: "t".into(), key: Some("id".into()), format: Format::Jsonl, numbers: false, file }
     }
 
+    skein_testkit::golden_layout!(golden_import_progress, PROGRESS_KIND.format, Progress);
+
     #[test]
     fn notes_come_back_as_they_were() {
         let dir = tempfile::tempdir().unwrap();

@@ -72,6 +72,12 @@ mod tests {
         Remembered { is_tls: true, topology }
     }
 
+    #[test]
+    fn golden_topology_file() {
+        let json = serde_json::to_string_pretty(&remembered(7)).unwrap() + "\n";
+        skein_testkit::golden::check_text("topology_file", TOPOLOGY_KIND.format, &json);
+    }
+
     #[tokio::test]
     async fn a_topology_file_is_replaced_and_nothing_is_left_beside_it() {
         let dir = tempfile::tempdir().unwrap();

@@ -165,6 +165,14 @@ mod tests {
     }
 
     #[test]
+    fn golden_multicast_packets() {
+        use skein_testkit::golden::check_values;
+        check_values("multicast_request", VERSION, &[REQUEST], |it| it.encode(&secret(1)).into());
+        let responses = ["10.0.0.1:6278", "[fd00::1]:1"].map(answer);
+        check_values("multicast_responses", VERSION, &responses, |it| it.encode(&REQUEST, &secret(1)).into());
+    }
+
+    #[test]
     fn packets_read_as_written_and_have_one_length() {
         let asked = REQUEST.encode(&secret(1));
         assert_eq!(Request::decode(&asked, REQUEST.cell, &secret(1)), Some(REQUEST));

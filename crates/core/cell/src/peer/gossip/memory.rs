@@ -114,6 +114,18 @@ mod tests {
     use super::*;
 
     #[test]
+    fn golden_peer_names_file() {
+        let names = BTreeMap::from([(HostId(7), "seven".to_owned()), (HostId(u64::MAX), "last".to_owned())]);
+        skein_testkit::golden::check_values("peer_names_file", PEER_NAMES.format, &[names], |names| {
+            let disk = MemDisk::new();
+            Memory { names: names.clone(), ..Memory::default() }.store(&disk).unwrap();
+            bytes::Bytes::copy_from_slice(
+                &small_file::read(&disk, "peer-names", PEER_NAMES).unwrap().unwrap(),
+            )
+        });
+    }
+
+    #[test]
     fn what_was_remembered_comes_back_and_what_is_damaged_counts_as_forgotten() {
         let disk = MemDisk::new();
         assert_eq!(Memory::load(&disk).unwrap(), Memory::default());

@@ -20,7 +20,7 @@ use futures_util::FutureExt;
 use load::Visitors;
 use processes::Processes;
 use serde_json::json;
-use skein_cli::args::DemoArgs;
+use skein_cli::args::{DEMO_PORT, DemoArgs};
 use skein_cli::error::{CliError, Exit};
 use skein_cli::output;
 use skein_cli::signals::Stops;
@@ -61,7 +61,8 @@ pub async fn run(args: DemoArgs) -> Result<Exit, CliError> {
                 .next("set TMPDIR, or use --keep DIR")
         })?,
     };
-    let processes = Arc::new(Processes::new(dir, args.peers, args.port != 0));
+    // Only one demo can listen on the default port, so demos never compete for the peers' ports.
+    let processes = Arc::new(Processes::new(dir, args.peers, args.port == DEMO_PORT));
     let outcome = tokio::select! {
         outcome = show(&args, listener, processes.clone()) => outcome,
         _ = stops.next() => Ok(()),

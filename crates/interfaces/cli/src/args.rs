@@ -21,7 +21,7 @@ pub use peers::{DrainArgs, ForgetArgs, RecoverArgs, RejoinArgs};
 pub use rows::{CellTableArgs, DeleteArgs, GetArgs, HistoryArgs, PutArgs, RowArgs, ScanArgs, WatchArgs};
 pub use security::{AuditArgs, CertArgs, CertVerb, TicketsArgs, UserArgs, UserVerb};
 pub use table::{TableArgs, TableDeletionArgs, TableSettingArgs, TableVerb};
-pub use tools::{CompletionsArgs, ConsoleArgs, DemoArgs, ManArgs, Shell};
+pub use tools::{CompletionsArgs, ConsoleArgs, DEMO_PORT, DemoArgs, ManArgs, Shell};
 
 use clap::Args;
 use skein_model::{HostId, TxClock};

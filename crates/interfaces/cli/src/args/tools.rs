@@ -4,6 +4,9 @@ use super::AdminArgs;
 use clap::{Args, ValueEnum};
 use std::path::PathBuf;
 
+/// The default port of the demo's web page.
+pub const DEMO_PORT: u16 = 7090;
+
 /// The examples and notes in `skein demo --help`.
 pub const DEMO_HELP: &str = "\
 Examples:
@@ -50,8 +53,9 @@ pub struct DemoArgs {
     /// Initial number of peers, from 3 to 9
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u8).range(3..=9))]
     pub peers: u8,
-    /// Port for the web page. If 0, the page and all peers use arbitrary free ports
-    #[arg(long, default_value_t = 7090)]
+    /// Port for the web page. 0 selects a free port. With any port but the default, the peers
+    /// use free ports
+    #[arg(long, default_value_t = DEMO_PORT)]
     pub port: u16,
     /// Generated load in requests per second; 0 disables the load
     #[arg(long, value_name = "N", default_value_t = 200, value_parser = clap::value_parser!(u32).range(..=10_000))]

@@ -47,13 +47,13 @@ mod backlog;
 const PERIOD: Duration = Duration::from_millis(200);
 /// The timeout for one step.
 const WITHIN: Duration = Duration::from_secs(5);
-/// The approximate size of one chunk of stored rows. Writes to slices that have already moved wait
-/// for the log entry that carries the chunk: a chunk four times as large quadrupled their
-/// 99th-percentile latency.
+/// The approximate size of one chunk of stored rows or changes. Writes to slices that have already
+/// moved wait for the log entry that carries the chunk: a chunk four times as large quadrupled
+/// their 99th-percentile latency.
 const CHUNK_BYTES: u32 = 64 << 10;
-/// The approximate size of one change log chunk. Like `CHUNK_BYTES`, it is kept small to limit
-/// write latency.
-const CHANGE_LOG_BYTES: u32 = 64 << 10;
+/// The size of a chunk once the import has fallen behind. An import commits one chunk at a time,
+/// so it cannot outpace writers whose batches are larger than its chunks.
+const URGENT_CHUNK_BYTES: u32 = 1 << 20;
 /// The old cohort freezes the slice once the change log backlog is at most this many bytes.
 const NEARLY: u64 = 64 << 10;
 /// The maximum number of cohorts for which a peer runs imports concurrently.
@@ -71,6 +71,9 @@ const FROZEN_FOR: Duration = Duration::from_millis(500);
 const TURN_WITHIN: Duration = Duration::from_secs(1);
 /// How often the change log is checked while stored rows are copied.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
+/// The same interval once the import has fallen behind. The writers may then be fast enough to
+/// fill the change log within a second.
+const URGENT_LOOK_EVERY: Duration = Duration::from_millis(25);
 /// The change log backlog that may be deferred until all stored rows have been copied. Versions
 /// that arrive with the stored rows then need not be sent again.
 const LEFT_MAX: u64 = 512 << 10;
@@ -87,7 +90,7 @@ enum Interrupted {
     #[error("a new leader or a new target atlas")]
     Overtaken,
     /// The old cohort has a new leader, or has dropped the change log.
-    #[error("a leader of the exporting cohort")]
+    #[error("the exporting cohort has no stable leader, or has ended the export")]
     Anew,
     #[error(transparent)]
     Failed(#[from] RequestError),
@@ -330,7 +333,8 @@ impl PeerState {
             return Err(Interrupted::Anew);
         };
         tracing::debug!(group = %to, slice = slice_move.number, epoch, settled = %export.settled, whole, "the export has started");
-        let mut from = ExportSource { slice_move, of, host, export: &export, position: 0 };
+        let mut from =
+            ExportSource { slice_move, of, host, export: &export, position: 0, chunk_bytes: CHUNK_BYTES };
         // If the first pass resumes an interrupted copy, a second pass is needed for the versions
         // written after either attempt began.
         for pass in [!whole, true] {
@@ -378,7 +382,7 @@ impl PeerState {
             self.check_wanted(change, cohort)?;
             let import = cohort.ownership().import.clone().filter(|it| it.epoch == of.epoch);
             let import = import.ok_or(Interrupted::Anew)?;
-            let (since, from, bytes) = (import.since, import.at, at_most(CHUNK_BYTES, cohort));
+            let (since, from, bytes) = (import.since, import.at, at_most(source.chunk_bytes, cohort));
             tracing::trace!(slice = slice_move.number, epoch = of.epoch, %since, from = from.len(), floor = %import.floor,
                 "a chunk of rows");
             let extract = HandoffRequest::Extract { of, change_log: export.change_log, since, from, bytes };
@@ -391,25 +395,40 @@ impl PeerState {
             let here = match host == self.me().host {
                 true => Duration::ZERO,
                 false => {
-                    let load = Load { bytes: piece.chunk.len(), logged: piece.rows, ..Load::default() };
+                    let load = Load {
+                        bytes: piece.chunk.len(),
+                        logged: piece.rows,
+                        urgent: piece.urgent,
+                        ..Load::default()
+                    };
                     self.copy_throttle.charge(load)
                 }
             };
             let until = step_deadline();
             retry_while_pending(until, || cohort.import_rows(of.epoch, export.settled, piece.clone(), until))
                 .await?;
+            self.waits(slice_move.to, None);
             if let Some(import) = &cohort.ownership().import {
                 self.speeds().entry(slice_move.to).or_default().note(Instant::now(), import.bytes);
             }
             if piece.next.is_none() {
                 return Ok(());
             }
-            let rested = Instant::now() + piece.wait.max(here).min(HELD_BACK_MAX);
+            let pause = piece.wait.max(here).min(HELD_BACK_MAX);
+            // A fixed copy rate also delays urgent chunks, so larger ones would not help.
+            if piece.urgent && pause.is_zero() {
+                source.chunk_bytes = URGENT_CHUNK_BYTES;
+            }
+            let rested = Instant::now() + pause;
+            let (look_every, deferred) = match source.chunk_bytes {
+                URGENT_CHUNK_BYTES => (URGENT_LOOK_EVERY, 0),
+                _ => (LOOK_EVERY, LEFT_MAX),
+            };
             loop {
-                if looked + LOOK_EVERY <= Instant::now() {
+                if looked + look_every <= Instant::now() {
                     // Keep copying stored rows even if the writers outpace this import.
                     let until = Instant::now() + LOOK_EVERY;
-                    while LEFT_MAX < self.copy_changes(cohort, source, LEFT_MAX).await?.behind
+                    while LEFT_MAX < self.copy_changes(cohort, source, deferred).await?.behind
                         && Instant::now() < until
                     {
                         self.check_wanted(change, cohort)?;
@@ -419,7 +438,7 @@ impl PeerState {
                 if rested <= Instant::now() {
                     break;
                 }
-                tokio::time::sleep_until(rested.min(looked + LOOK_EVERY)).await;
+                tokio::time::sleep_until(rested.min(looked + look_every)).await;
             }
         }
     }
@@ -431,12 +450,12 @@ impl PeerState {
         source: &mut ExportSource<'_>,
         enough: u64,
     ) -> Result<ChangeLogChunk, Interrupted> {
-        let ExportSource { slice_move, of, host, export, position: from } = *source;
+        let ExportSource { slice_move, of, host, export, position: from, chunk_bytes } = *source;
         let change_log = HandoffRequest::ChangeLog {
             of,
             change_log: export.change_log,
             from,
-            bytes: at_most(CHANGE_LOG_BYTES, cohort),
+            bytes: at_most(chunk_bytes, cohort),
         };
         let HandoffResponse::ChangeLog(chunk) =
             self.ask_exporting_replica(host, slice_move, change_log).await?
@@ -506,7 +525,10 @@ impl PeerState {
                 continue;
             }
             if NEARLY < chunk.behind {
-                if backlog.is_stuck(Instant::now()) {
+                let is_stuck = backlog.is_stuck(Instant::now());
+                if is_stuck && source.chunk_bytes < URGENT_CHUNK_BYTES {
+                    (source.chunk_bytes, backlog) = (URGENT_CHUNK_BYTES, Backlog::new(Instant::now()));
+                } else if is_stuck {
                     self.waits(
                         slice_move.to,
                         Some(
@@ -555,6 +577,8 @@ struct ExportSource<'a> {
     export: &'a ExportStart,
     /// The position in the change log.
     position: u64,
+    /// The size of the next chunk.
+    chunk_bytes: u32,
 }
 
 /// Retries a step that must wait for pending transactions, until it succeeds or the deadline

@@ -212,6 +212,29 @@ async fn a_change_comes_to_its_end_though_more_is_written_meanwhile_than_an_old_
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn resharding_outpaces_a_writer_that_appends_large_batches() {
+    const BATCH_ROWS: usize = 8;
+    let mut peers = Peers::new();
+    peers.change_logs_bytes_max = 16 << 20;
+    peers.start_all(1).await;
+    peers.put_atlas(1, &[&[1]]).await;
+    let (cell, value) = (peers.cell(1), format!("\"{}\"", "x".repeat(40 << 10)));
+    let mut rows = 0;
+    while cell.atlas().cohorts.len() < 2 || !cell.atlas().is_settled() {
+        assert!(rows < 10_000, "the copy does not catch up");
+        if rows == 20 * BATCH_ROWS {
+            peers.put_atlas(1, &[&[1], &[1]]).await;
+        }
+        let keys = Vec::from_iter((rows..rows + BATCH_ROWS).map(key));
+        let outcome = cell.write(Peers::update(cell, &keys, &value), soon()).await;
+        assert!(matches!(outcome, Ok(TxOutcome::Committed(_))), "{outcome:?}");
+        rows += BATCH_ROWS;
+    }
+    assert_eq!(scanned(cell, None).await.unwrap(), rows);
+    peers.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rows_are_carried_over_in_pieces_that_fit_into_the_smallest_segments_of_the_log() {
     let mut peers = Peers::new();
     peers.log_segment_bytes = 64 << 10;

@@ -48,6 +48,8 @@ pub struct ExportedRows {
     pub next: Option<Bytes>,
     /// How long to wait before the next request, to limit the impact on the exporter's writers.
     pub wait: Duration,
+    /// Whether the import must speed up to outpace the writes to the slice.
+    pub urgent: bool,
 }
 
 /// An attempt to import a slice.
@@ -275,8 +277,8 @@ impl Cohort {
         // log has been dropped and this check fails.
         self.check_change_log(given, change_log)?;
         self.inner.shared.change_logs.read(change_log, &start, read.next.as_ref(), since, logged);
-        // An export is never urgent, because the importer fetches the change log during its pauses.
-        let load = Load { bytes: read.bytes.len(), logged: read.rows, worked, urgent: false };
+        let urgent = self.inner.shared.change_logs.exported(change_log, read.bytes.len());
+        let load = Load { bytes: read.bytes.len(), logged: read.rows, worked, urgent };
         let charge = |throttle: &Arc<dyn Throttle>| throttle.charge(load);
         let wait = self.inner.throttle.as_ref().map_or(Duration::ZERO, charge);
         Ok(ExportedRows {
@@ -284,6 +286,7 @@ impl Cohort {
             rows: read.rows,
             next: read.next.map(|next| next.encode()),
             wait,
+            urgent,
         })
     }
 

@@ -207,6 +207,10 @@ struct ChangeLog {
     /// The number of items that were fetched and removed.
     fetched: u64,
     bytes: usize,
+    /// The total size of all items, including those that were removed.
+    bytes_written: u64,
+    /// The total size of the chunks of stored rows that were exported.
+    bytes_exported: u64,
     /// The exporter's clock ceiling, set when the slice is frozen. No items are added afterwards.
     frozen: Option<TxClock>,
     /// Whether the change log exceeded its limits and is unusable.
@@ -271,6 +275,8 @@ impl ChangeLogs {
             items: VecDeque::new(),
             fetched: 0,
             bytes: 0,
+            bytes_written: 0,
+            bytes_exported: 0,
             frozen,
             lost: false,
             asked: now,
@@ -363,6 +369,18 @@ impl ChangeLogs {
         }
     }
 
+    /// Records the size of an exported chunk, and returns whether the export must speed up.
+    ///
+    /// New versions add to the rows that remain to be read, so an export that is slower than the
+    /// writers may never end. It should be twice as fast. The first writes are ignored, so that
+    /// short exports are never urgent.
+    pub(crate) fn exported(&self, number: u64, bytes: usize) -> bool {
+        locked(&self.change_logs).change_logs.get_mut(&number).is_some_and(|it| {
+            it.bytes_exported += bytes as u64;
+            it.bytes_exported / 2 + self.bytes_max as u64 / 4 < it.bytes_written
+        })
+    }
+
     /// Records applied versions with their timestamp, and the record of their transaction.
     pub(crate) fn committed(&self, id: &TxId, record: &TxRecord, time: TxClock, writes: &[Write]) {
         self.each(|change_log| {
@@ -429,6 +447,7 @@ impl ChangeLogs {
 impl ChangeLog {
     fn push(&mut self, item: Bytes) {
         self.bytes += item.len() + OVERHEAD;
+        self.bytes_written += item.len() as u64;
         self.items.push_back(item);
     }
 
@@ -628,6 +647,20 @@ mod tests {
         assert!(change_logs.any());
         change_logs.tidy(now + 2 * CHANGE_LOG_KEPT_FOR);
         assert!(!change_logs.any() && change_logs.fetch(number, 0, 1, now).is_none());
+    }
+
+    #[test]
+    fn an_export_is_urgent_while_it_is_not_twice_as_fast_as_the_writers() {
+        const MIB: usize = 1 << 20;
+        let (change_logs, now) = (ChangeLogs::new(BYTES_MAX), Instant::now());
+        let number = change_logs.begin(of(0, 1), None, now);
+        let is_urgent = [1, 1, 1, 1, 1, 2, 3, 2, 2, 1].map(|exported| {
+            change_logs.each(|it| it.push(vec![0; MIB].into()));
+            // Fetching the changes does not reduce the rows that remain.
+            change_logs.fetch(number, change_logs.items(number), 1, now).unwrap();
+            change_logs.exported(number, exported * MIB)
+        });
+        assert_eq!(is_urgent, [false, false, false, false, true, true, false, false, false, true]);
     }
 
     #[tokio::test(start_paused = true)]

@@ -41,7 +41,7 @@ pub struct Load {
     pub logged: u64,
     /// The time spent finding the rows, in excess of the cost of a sequential read.
     pub worked: Duration,
-    /// Whether the copy must speed up to limit the growth of the log.
+    /// Whether the copy must speed up to keep up with the writers.
     pub urgent: bool,
 }
 

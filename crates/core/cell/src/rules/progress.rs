@@ -75,7 +75,8 @@ pub(crate) fn of_import(
         rows,
         rows_total: from.map(|from| share(from.rows).max(rows)),
         bytes_per_second,
-        seconds_left: bytes_total.and_then(|_| seconds_left(&copy)),
+        // Rows are compressed on disk, so the copy may exceed the estimate long before it ends.
+        seconds_left: bytes_total.filter(|total| bytes < *total).and_then(|_| seconds_left(&copy)),
         waits_for,
     }
 }
@@ -228,6 +229,14 @@ mod tests {
         let status = of_import(&moving, (second, 2), None, None);
         assert_eq!((status.bytes_total, status.rows_total), (None, None));
         assert!(status.waits_for.unwrap().contains("leader"));
+    }
+
+    #[test]
+    fn an_import_that_exceeds_its_estimated_size_has_no_estimated_time() {
+        let moving = Cohort::Moving { origin: hosts(&[1]), target: hosts(&[2]) };
+        let import = ImportStatus { slice: Slice::ALL, rows: 2, bytes: 1500, bytes_per_second: Some(50) };
+        let to = LedStatus { import: Some(import), ..led(vec![]) };
+        assert_eq!(of_import(&moving, (Slice::ALL, 1), Some(&led(vec![])), Some(&to)).seconds_left, None);
     }
 
     #[test]

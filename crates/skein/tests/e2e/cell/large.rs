@@ -133,8 +133,10 @@ fn an_upload_waits_out_a_full_disk() {
         let headers = [("Upload-Offset", &at[..]), ("Upload-Complete", "?1")];
         Some(send(&peer, "PATCH", &upload, &headers, &film[at.parse().unwrap()..]))
     };
-    disk.leave(512 << 10);
-    within(|| (send(&peer, "PUT", "/films/other", &[], b"1").status == 507).then_some(()));
+    within(|| {
+        disk.leave(512 << 10);
+        (send(&peer, "PUT", "/films/other", &[], b"1").status == 507).then_some(())
+    });
     problem(&rest().unwrap(), 507, "disk-full");
     disk.free();
     within(|| rest().filter(|reply| reply.status == 200));

@@ -1,6 +1,6 @@
 //! Tests that deleting rows frees their disk space.
 
-use crate::support::small_disk::SmallDisk;
+use crate::support::small_disk::{SmallDisk, disk_use};
 use crate::support::wire::{Reply, ask};
 use crate::support::{Server, run, said, until_history_is_gone};
 use serde_json::{Value, json};
@@ -46,17 +46,6 @@ fn batch_of(bytes: usize, server: &Server, rows: std::ops::Range<usize>, op: &st
 fn put(server: &Server, path: &str) {
     let reply = ask(&server.http, "PUT", path, &[], b"1");
     assert_eq!(reply.status, 200, "{reply:?}");
-}
-
-/// The total size of all files under a directory, in bytes.
-fn disk_use(dir: &Path) -> u64 {
-    let Ok(entries) = std::fs::read_dir(dir) else { return 0 };
-    let size = |entry: std::fs::DirEntry| match entry.metadata() {
-        Ok(it) if it.is_dir() => disk_use(&entry.path()),
-        // Table files may disappear at any moment.
-        found => found.map_or(0, |it| it.len()),
-    };
-    entries.map_while(Result::ok).map(size).sum()
 }
 
 fn wait_until_below(dir: &Path, bytes: u64) {

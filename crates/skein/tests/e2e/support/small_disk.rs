@@ -3,11 +3,22 @@
 use super::said;
 use std::fs::{self, File};
 use std::io::{ErrorKind, Write as _};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 pub const MIB: u64 = 1 << 20;
 pub const DISK_BYTES: u64 = 40 * MIB;
+
+/// The total size of the files below `dir`, in bytes.
+pub fn disk_use(dir: &Path) -> u64 {
+    let Ok(entries) = std::fs::read_dir(dir) else { return 0 };
+    let size = |entry: std::fs::DirEntry| match entry.metadata() {
+        Ok(it) if it.is_dir() => disk_use(&entry.path()),
+        // Table files may disappear at any moment.
+        found => found.map_or(0, |it| it.len()),
+    };
+    entries.map_while(Result::ok).map(size).sum()
+}
 
 /// A small file system in memory, unmounted at the end of the test.
 pub struct SmallDisk {

@@ -1,7 +1,7 @@
 //! Torture test of a full or failing disk: writes are rejected atomically, reads continue, and
 //! writes resume when there is space again.
 
-use crate::support::small_disk::{DISK_BYTES, MIB, SmallDisk};
+use crate::support::small_disk::{DISK_BYTES, MIB, SmallDisk, disk_use};
 use crate::support::start::try_start;
 use crate::support::wire::{Connection, ask};
 use crate::support::{Server, within};
@@ -212,8 +212,12 @@ fn dropping_a_table_frees_a_full_disk() {
         ask(&server.http, "PUT", path, &[("Content-Type", "application/octet-stream")], &value).status
     };
     (0..200).for_each(|row| assert_eq!(put(&format!("/large/{row:04}")), 200));
-    disk.leave(4 * MIB);
-    within(|| (put("/large/more") == 507).then_some(()));
+    // A purge needs a checkpoint, so the unflushed rows must fit into the space that is left.
+    within(|| (8 * MIB < disk_use(&disk.path("data/cohorts"))).then_some(()));
+    within(|| {
+        disk.leave(4 * MIB);
+        (put("/large/more") == 507).then_some(())
+    });
     // Sleep until the clock has passed the leader's timestamp ceiling.
     std::thread::sleep(Duration::from_secs(4));
     for (method, path) in [("DELETE", "/admin/tables/large"), ("POST", "/admin/tables/large/purge")] {

@@ -188,7 +188,13 @@ fn a_cell_short_of_space_drops_the_history_for_others_and_a_link_into_a_full_one
         disk.leave(16 * MIB);
         warns() && past() == 410
     });
-    put(&osl.http, "/carts/before", "1");
+    // A flush or a compaction may use up the 1 MiB above the reserve at any time.
+    eventually("osl accepts a write while space is low", || {
+        disk.leave(16 * MIB);
+        let response = http(&osl.http, "PUT", "/carts/before", &[], "1");
+        assert!(matches!(response.status, 200 | 507), "{response:?}");
+        response.status == 200
+    });
 
     eventually("osl is full", || {
         disk.leave(3 * MIB);

@@ -25,6 +25,7 @@ use crate::peer::state::PeerState;
 use crate::rules::wire::{HandoffRequest, HandoffResponse, RowRequest, RowResponse};
 use crate::tasks::runner::{Job, JobResult, Next};
 use backlog::Backlog;
+use pace::Pace;
 use skein_catalog::CatalogState;
 use skein_catalog::state::resharding::{ReshardPhase, Resharding, SliceMove};
 use skein_catalog::supervisor::Report;
@@ -42,18 +43,12 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 mod backlog;
+mod pace;
 
 /// The interval between rounds.
 const PERIOD: Duration = Duration::from_millis(200);
 /// The timeout for one step.
 const WITHIN: Duration = Duration::from_secs(5);
-/// The approximate size of one chunk of stored rows or changes. Writes to slices that have already
-/// moved wait for the log entry that carries the chunk: a chunk four times as large quadrupled
-/// their 99th-percentile latency.
-const CHUNK_BYTES: u32 = 64 << 10;
-/// The size of a chunk once the import has fallen behind. An import commits one chunk at a time,
-/// so it cannot outpace writers whose batches are larger than its chunks.
-const URGENT_CHUNK_BYTES: u32 = 1 << 20;
 /// The old cohort freezes the slice once the change log backlog is at most this many bytes.
 const NEARLY: u64 = 64 << 10;
 /// The maximum number of cohorts for which a peer runs imports concurrently.
@@ -69,14 +64,10 @@ const HELD_PAUSE: Duration = Duration::from_millis(3);
 const FROZEN_FOR: Duration = Duration::from_millis(500);
 /// How long a cohort waits for the cutover permit before reading the change log again.
 const TURN_WITHIN: Duration = Duration::from_secs(1);
-/// How often the change log is checked while stored rows are copied.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// The same interval once the import has fallen behind. The writers may then be fast enough to
-/// fill the change log within a second.
-const URGENT_LOOK_EVERY: Duration = Duration::from_millis(25);
-/// The change log backlog that may be deferred until all stored rows have been copied. Versions
-/// that arrive with the stored rows then need not be sent again.
-const LEFT_MAX: u64 = 512 << 10;
+/// How long the change log may be drained before the next chunk of stored rows is copied.
+const DRAIN_FOR: Duration = Duration::from_secs(1);
+/// The largest change log backlog that counts as drained.
+const LEFT_MAX: u64 = Pace::NORMAL.deferred_bytes;
 /// How long the freeze may take to appear in the change log. No cohort serves the rows meanwhile.
 const FREEZE_WITHIN: Duration = Duration::from_secs(1);
 /// If the cutover has blocked new transactions for too long, they are admitted for this long before
@@ -334,7 +325,7 @@ impl PeerState {
         };
         tracing::debug!(group = %to, slice = slice_move.number, epoch, settled = %export.settled, whole, "the export has started");
         let mut from =
-            ExportSource { slice_move, of, host, export: &export, position: 0, chunk_bytes: CHUNK_BYTES };
+            ExportSource { slice_move, of, host, export: &export, position: 0, pace: Pace::NORMAL };
         // If the first pass resumes an interrupted copy, a second pass is needed for the versions
         // written after either attempt began.
         for pass in [!whole, true] {
@@ -382,7 +373,7 @@ impl PeerState {
             self.check_wanted(change, cohort)?;
             let import = cohort.ownership().import.clone().filter(|it| it.epoch == of.epoch);
             let import = import.ok_or(Interrupted::Anew)?;
-            let (since, from, bytes) = (import.since, import.at, at_most(source.chunk_bytes, cohort));
+            let (since, from, bytes) = (import.since, import.at, at_most(source.pace.chunk_bytes, cohort));
             tracing::trace!(slice = slice_move.number, epoch = of.epoch, %since, from = from.len(), floor = %import.floor,
                 "a chunk of rows");
             let extract = HandoffRequest::Extract { of, change_log: export.change_log, since, from, bytes };
@@ -415,20 +406,14 @@ impl PeerState {
                 return Ok(());
             }
             let pause = piece.wait.max(here).min(HELD_BACK_MAX);
-            // A fixed copy rate also delays urgent chunks, so larger ones would not help.
-            if piece.urgent && pause.is_zero() {
-                source.chunk_bytes = URGENT_CHUNK_BYTES;
-            }
+            source.pace = source.pace.after_rows(piece.urgent, pause);
+            let Pace { poll_interval, deferred_bytes, .. } = source.pace;
             let rested = Instant::now() + pause;
-            let (look_every, deferred) = match source.chunk_bytes {
-                URGENT_CHUNK_BYTES => (URGENT_LOOK_EVERY, 0),
-                _ => (LOOK_EVERY, LEFT_MAX),
-            };
             loop {
-                if looked + look_every <= Instant::now() {
+                if looked + poll_interval <= Instant::now() {
                     // Keep copying stored rows even if the writers outpace this import.
-                    let until = Instant::now() + LOOK_EVERY;
-                    while LEFT_MAX < self.copy_changes(cohort, source, deferred).await?.behind
+                    let until = Instant::now() + DRAIN_FOR;
+                    while LEFT_MAX < self.copy_changes(cohort, source, deferred_bytes).await?.behind
                         && Instant::now() < until
                     {
                         self.check_wanted(change, cohort)?;
@@ -438,7 +423,7 @@ impl PeerState {
                 if rested <= Instant::now() {
                     break;
                 }
-                tokio::time::sleep_until(rested.min(looked + look_every)).await;
+                tokio::time::sleep_until(rested.min(looked + poll_interval)).await;
             }
         }
     }
@@ -450,12 +435,12 @@ impl PeerState {
         source: &mut ExportSource<'_>,
         enough: u64,
     ) -> Result<ChangeLogChunk, Interrupted> {
-        let ExportSource { slice_move, of, host, export, position: from, chunk_bytes } = *source;
+        let ExportSource { slice_move, of, host, export, position: from, pace } = *source;
         let change_log = HandoffRequest::ChangeLog {
             of,
             change_log: export.change_log,
             from,
-            bytes: at_most(chunk_bytes, cohort),
+            bytes: at_most(pace.chunk_bytes, cohort),
         };
         let HandoffResponse::ChangeLog(chunk) =
             self.ask_exporting_replica(host, slice_move, change_log).await?
@@ -525,10 +510,9 @@ impl PeerState {
                 continue;
             }
             if NEARLY < chunk.behind {
-                let is_stuck = backlog.is_stuck(Instant::now());
-                if is_stuck && source.chunk_bytes < URGENT_CHUNK_BYTES {
-                    (source.chunk_bytes, backlog) = (URGENT_CHUNK_BYTES, Backlog::new(Instant::now()));
-                } else if is_stuck {
+                let now = Instant::now();
+                source.pace.speed_up_if_stuck(&mut backlog, now);
+                if backlog.is_stuck(now) {
                     self.waits(
                         slice_move.to,
                         Some(
@@ -577,8 +561,7 @@ struct ExportSource<'a> {
     export: &'a ExportStart,
     /// The position in the change log.
     position: u64,
-    /// The size of the next chunk.
-    chunk_bytes: u32,
+    pace: Pace,
 }
 
 /// Retries a step that must wait for pending transactions, until it succeeds or the deadline

@@ -31,6 +31,7 @@ def test_a_server_is_small_but_has_the_default_limits(tmp_path, monkeypatch):
     with Server() as server, skeindb.connect(server.url) as db:
         table = db.create_table("files")
         table.put("small", 1)
+        assert 0 < sum(it.stat().st_blocks * 512 for it in tmp_path.rglob("*.segment")) < 9e6
         usage = subprocess.run(["du", "-sk", tmp_path], capture_output=True).stdout
         assert 0 < int(usage.split()[0]) * 1024 < 10e6
         table.put("large", value := os.urandom(12 << 20))

@@ -75,8 +75,7 @@ pub(crate) fn of_import(
         rows,
         rows_total: from.map(|from| share(from.rows).max(rows)),
         bytes_per_second,
-        // Rows are compressed on disk, so the copy may exceed the estimate long before it ends.
-        seconds_left: bytes_total.filter(|total| bytes < *total).and_then(|_| seconds_left(&copy)),
+        seconds_left: seconds_left(&copy),
         waits_for,
     }
 }
@@ -103,9 +102,11 @@ fn follows(replica: &ReplicaStatus, led: &LedStatus) -> bool {
     replica.votes || replica.lag.is_some_and(|lag| lag < led.committed)
 }
 
+/// The remaining time, or `None` if the copy has no measured rate or has reached its estimated
+/// size. Rows are compressed on disk, so a copy may exceed the estimate long before it ends.
 fn seconds_left(copy: &CopyStatus) -> Option<u64> {
     let pace = copy.bytes_per_second.filter(|pace| 0 < *pace)?;
-    Some((copy.bytes_total - copy.bytes).div_ceil(pace))
+    (copy.bytes < copy.bytes_total).then(|| (copy.bytes_total - copy.bytes).div_ceil(pace))
 }
 
 #[cfg(test)]

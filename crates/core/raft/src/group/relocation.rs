@@ -52,7 +52,7 @@ impl<M: Machine> Relocation<M> {
     ) -> Result<(), RelocationError> {
         let view = Arc::new(self.group.inner.machine.view().await?);
         let place = view.place().ok_or("the replica has not received its rows yet")?;
-        let end = decode_place(place.clone())?.end();
+        let decoded = decode_place(place.clone())?;
         let (mut bytes_copied, bytes_total) = (0, view.bytes_estimate());
         let mut staged = self.copy.stage().await?;
         let mut next = bytes::Bytes::new();
@@ -64,7 +64,7 @@ impl<M: Machine> Relocation<M> {
             let Some(chunk) = blocking(move || view.chunk(&next, CHUNK_BYTES)).await?? else { break };
             if let Some(throttle) = throttle {
                 bytes_copied += chunk.bytes.len() as u64;
-                let urgent = self.group.inner.retention.is_urgent(end, bytes_copied, bytes_total);
+                let urgent = self.group.inner.retention.is_urgent(decoded.end(), bytes_copied, bytes_total);
                 let load = Load { bytes: chunk.bytes.len(), urgent, ..Load::default() };
                 tokio::time::sleep(throttle.charge(load)).await;
             }
@@ -72,8 +72,8 @@ impl<M: Machine> Relocation<M> {
             next = chunk.next;
         }
         drop(view);
-        self.copy.promote(staged, place.clone()).await?;
-        self.place = decode_place(place)?;
+        self.copy.promote(staged, place).await?;
+        self.place = decoded;
         for _ in 0..ROUNDS_MAX {
             if !wanted() || self.log().bytes_since_position(self.place.end()) == 0 {
                 break;

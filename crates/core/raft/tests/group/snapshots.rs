@@ -142,15 +142,21 @@ impl Throttle for SlowCopies {
 
 /// Starts to send a learner a snapshot of 30 chunks.
 async fn start_slow_copy(checkpoint_log_bytes: u64, throttle: SlowCopies) -> Cluster {
-    let mut cluster = Cluster::of(0, 0).await;
-    cluster.checkpoint_log_bytes = checkpoint_log_bytes;
-    cluster.throttle = Some(Arc::new(throttle));
-    cluster.add(LEADER).await;
-    cluster.group(LEADER).initialise(&cluster.replicas([1])).await.unwrap();
-    write_and_checkpoint(&mut cluster, 210).await;
+    let mut cluster = start_leader_with_state(checkpoint_log_bytes, Some(Arc::new(throttle))).await;
     cluster.add(LEARNER).await;
     cluster.reconcile_once(&cluster.replicas(1..=2)).await;
     cluster.until("the copy starts", |it| snapshot_index(it).is_some()).await;
+    cluster
+}
+
+/// Starts a single replica whose log has been purged, so that its state must be copied.
+async fn start_leader_with_state(checkpoint_log_bytes: u64, throttle: Option<Arc<dyn Throttle>>) -> Cluster {
+    let mut cluster = Cluster::of(0, 0).await;
+    cluster.checkpoint_log_bytes = checkpoint_log_bytes;
+    cluster.throttle = throttle;
+    cluster.add(LEADER).await;
+    cluster.group(LEADER).initialise(&cluster.replicas([1])).await.unwrap();
+    write_and_checkpoint(&mut cluster, 210).await;
     cluster
 }
 
@@ -259,12 +265,8 @@ fn nothing_is_retained_for_a_stalled_copy_that_has_exceeded_the_limit() {
 /// Copies 30 chunks to another drive during writes and checkpoints, and checks the copy. Returns
 /// the largest size of the log, as a multiple of the size that triggers a checkpoint.
 async fn relocate_under_load(throttle: SlowCopies) -> u64 {
-    let mut cluster = Cluster::of(0, 0).await;
-    cluster.checkpoint_log_bytes = 2048;
-    cluster.add(LEADER).await;
+    let mut cluster = start_leader_with_state(2048, None).await;
     let (group, target) = (cluster.group(LEADER).clone(), Store::default());
-    group.initialise(&cluster.replicas([1])).await.unwrap();
-    write_and_checkpoint(&mut cluster, 210).await;
     let mut relocation = Relocation::new(group.clone(), ListMachine::open(target.clone()));
     let copy = tokio::spawn(async move { relocation.copy_state(Some(&throttle), || true).await });
     let mut peak = 0;

@@ -143,8 +143,8 @@ pub fn fuzz(data: &[u8]) {
     // The fuzzer cannot guess an HMAC, so also test the input with a valid HMAC appended.
     for packet in [data, &seal(&secret, Purpose::Answer, request.cell, &[data], &request.nonce)] {
         let _ = Request::decode(packet, request.cell, &secret);
-        if let Some(answer) = LanResponse::decode(packet, &request, &secret) {
-            assert_eq!(answer.encode(&request, &secret), packet);
+        if let Some(response) = LanResponse::decode(packet, &request, &secret) {
+            assert_eq!(response.encode(&request, &secret), packet);
         }
     }
 }
@@ -160,7 +160,7 @@ mod tests {
         Secret::new(&[byte; 16]).unwrap()
     }
 
-    fn answer(addr: &str) -> LanResponse {
+    fn response(addr: &str) -> LanResponse {
         LanResponse { host: HostId(9), addr: addr.parse().unwrap(), nonce: [2; 16] }
     }
 
@@ -168,7 +168,7 @@ mod tests {
     fn golden_multicast_packets() {
         use skein_testkit::golden::check_values;
         check_values("multicast_request", VERSION, &[REQUEST], |it| it.encode(&secret(1)).into());
-        let responses = ["10.0.0.1:6278", "[fd00::1]:1"].map(answer);
+        let responses = ["10.0.0.1:6278", "[fd00::1]:1"].map(response);
         check_values("multicast_responses", VERSION, &responses, |it| it.encode(&REQUEST, &secret(1)).into());
     }
 
@@ -176,23 +176,23 @@ mod tests {
     fn packets_read_as_written_and_have_one_length() {
         let asked = REQUEST.encode(&secret(1));
         assert_eq!(Request::decode(&asked, REQUEST.cell, &secret(1)), Some(REQUEST));
-        for answer in [answer("10.0.0.1:6278"), answer("[fd00::1]:1")] {
-            let packet = answer.encode(&REQUEST, &secret(1));
+        for response in [response("10.0.0.1:6278"), response("[fd00::1]:1")] {
+            let packet = response.encode(&REQUEST, &secret(1));
             assert_eq!((asked.len(), packet.len()), (PACKET_BYTES, PACKET_BYTES));
-            assert_eq!(LanResponse::decode(&packet, &REQUEST, &secret(1)), Some(answer));
+            assert_eq!(LanResponse::decode(&packet, &REQUEST, &secret(1)), Some(response));
         }
     }
 
     #[test]
     fn another_secret_cell_request_or_kind_is_refused() {
         let asked = REQUEST.encode(&secret(1));
-        let answered = answer("10.0.0.1:6278").encode(&REQUEST, &secret(1));
+        let encoded = response("10.0.0.1:6278").encode(&REQUEST, &secret(1));
         assert_eq!(Request::decode(&asked, REQUEST.cell, &secret(2)), None);
         assert_eq!(Request::decode(&asked, CellId(8), &secret(1)), None);
-        assert_eq!(Request::decode(&answered, REQUEST.cell, &secret(1)), None);
-        assert_eq!(LanResponse::decode(&answered, &REQUEST, &secret(2)), None);
-        assert_eq!(LanResponse::decode(&answered, &Request { cell: CellId(8), ..REQUEST }, &secret(1)), None);
-        assert_eq!(LanResponse::decode(&answered, &Request { nonce: [3; 16], ..REQUEST }, &secret(1)), None);
+        assert_eq!(Request::decode(&encoded, REQUEST.cell, &secret(1)), None);
+        assert_eq!(LanResponse::decode(&encoded, &REQUEST, &secret(2)), None);
+        assert_eq!(LanResponse::decode(&encoded, &Request { cell: CellId(8), ..REQUEST }, &secret(1)), None);
+        assert_eq!(LanResponse::decode(&encoded, &Request { nonce: [3; 16], ..REQUEST }, &secret(1)), None);
         assert_eq!(LanResponse::decode(&asked, &REQUEST, &secret(1)), None);
     }
 
@@ -203,7 +203,7 @@ mod tests {
             Request::decode(packet, REQUEST.cell, &secret).is_some()
                 || LanResponse::decode(packet, &REQUEST, &secret).is_some()
         };
-        for packet in [REQUEST.encode(&secret), answer("10.0.0.1:6278").encode(&REQUEST, &secret)] {
+        for packet in [REQUEST.encode(&secret), response("10.0.0.1:6278").encode(&REQUEST, &secret)] {
             assert!(reads(&packet) && !reads(&[&packet[..], &[0]].concat()));
             for bit in 0..packet.len() * 8 {
                 let mut damaged = packet.clone();

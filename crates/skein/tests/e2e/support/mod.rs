@@ -131,6 +131,20 @@ impl Server {
         }
     }
 
+    /// Waits until the cell accepts a request to finalise its upgrade.
+    #[track_caller]
+    pub fn finalize_upgrade(&self) {
+        within(|| {
+            (http(&self.admin, "POST", "/admin/upgrade/finalize", &[], "").status == 200).then_some(())
+        });
+    }
+
+    /// Whether `skein status` reports that the cell uses the formats of the next release.
+    pub fn is_finalized(&self) -> bool {
+        let status = said(&run(&["status", "--url", &self.admin_url()]));
+        status.contains(&format!("\ncell version {}", skein_model::version::next::VERSION))
+    }
+
     /// Waits until this peer raises the given alert.
     #[track_caller]
     pub fn raises(&self, alert: &str) {
@@ -272,6 +286,7 @@ pub fn get(addr: &str, path: &str) -> HttpResponse {
 }
 
 /// Writes a row and returns its timestamp.
+#[track_caller]
 pub fn put(addr: &str, path: &str, value: &str) -> u64 {
     let response = http(addr, "PUT", path, &[], value);
     assert_eq!(response.status, 200, "{response:?}");

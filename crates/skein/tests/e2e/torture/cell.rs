@@ -5,7 +5,7 @@ use crate::support::nets::Nets;
 use crate::support::peers::{Ground, HOSTS};
 use crate::support::start::own_loopback;
 use crate::support::wire::ask;
-use crate::support::{Server, next_release, run, said, within, without_settings};
+use crate::support::{Server, next_release, said, within, without_settings};
 use crate::torture::kill::settle;
 use crate::torture::ledger::Ledger;
 use crate::torture::load::{Client, Load, SCHEMA, assert_healthy};
@@ -148,10 +148,7 @@ impl Cell {
             Fault::Kill | Fault::RollBack => self.peers[peer].take().unwrap().kill(),
             Fault::Finalize => {
                 let server = self.peers[peer].take().unwrap();
-                within(|| {
-                    (ask(&server.admin, "POST", "/admin/upgrade/finalize", &[], b"").status == 200)
-                        .then_some(())
-                });
+                server.finalize_upgrade();
                 server.kill();
             }
             Fault::Restart | Fault::Upgrade => self.peers[peer].take().unwrap().stop(),
@@ -170,8 +167,7 @@ impl Cell {
             }
             Fault::Finalize => {
                 self.boot(peer);
-                let status = || said(&run(&["status", "--url", &self.server(peer).admin_url()]));
-                within(|| status().contains(&format!("\ncell version {}", next::VERSION)).then_some(()));
+                within(|| self.server(peer).is_finalized().then_some(()));
             }
             Fault::Pause => self.signal(peer, Signal::CONT),
             Fault::CutOff => self.nets.as_ref().unwrap().cut(peer, false),

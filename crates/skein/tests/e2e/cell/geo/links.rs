@@ -3,9 +3,8 @@
 use super::commands::has;
 use super::world::{World, ended, eventually, stub};
 use crate::support::wire::ask;
-use crate::support::{get, http, put, run, said, skein};
+use crate::support::{get, http, put, run, skein};
 use serde_json::json;
-use skein_model::version::next;
 use std::net::TcpListener;
 
 /// Waits until the link to osl is blocked for the given reason, and checks that no rows have
@@ -94,16 +93,10 @@ fn adjacent_releases_replicate_and_switch_over_before_and_after_finalisation() {
     exchange(&world, "upgraded");
 
     let ams = world.server("ams");
-    eventually("ams finalises", || {
-        ask(&ams.admin, "POST", "/admin/upgrade/finalize", &[], b"").status == 200
-    });
-    let is_finalised = |name| {
-        let status = run(&["status", "--url", &world.server(name).admin_url()]);
-        said(&status).contains(&format!("\ncell version {}", next::VERSION))
-    };
-    eventually("ams uses the new formats", || is_finalised("ams"));
+    ams.finalize_upgrade();
+    eventually("ams uses the new formats", || ams.is_finalized());
     exchange(&world, "finalised");
-    assert!(!is_finalised("osl"));
+    assert!(!world.server("osl").is_finalized());
     world.become_equal();
 }
 

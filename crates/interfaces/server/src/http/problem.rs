@@ -115,7 +115,7 @@ kinds! {
     PeerUnreachable = GATEWAY_TIMEOUT, "peer-unreachable", "The peer did not respond";
     CellUnreachable = SERVICE_UNAVAILABLE, "cell-unreachable", "Another cell did not respond";
     OutcomeUnknown = GATEWAY_TIMEOUT, "outcome-unknown", "The outcome is not known yet";
-    TimedOut = GATEWAY_TIMEOUT, "timed-out", "No quorum responded in time";
+    TimedOut = GATEWAY_TIMEOUT, "timed-out", "The request timed out";
     Behind = GATEWAY_TIMEOUT, "behind", "The cell did not catch up in time";
     DiskFull = INSUFFICIENT_STORAGE, "disk-full", "The disk is full";
     CatalogFull = INSUFFICIENT_STORAGE, "catalog-full", "The catalog is full";

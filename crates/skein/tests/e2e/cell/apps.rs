@@ -29,6 +29,13 @@ fn solo(ground: &Ground, tables: &[&str]) -> Peer {
     peer
 }
 
+/// Starts a server for handlers that loop. Workers have a low priority, so on a busy machine the
+/// default request timeout may expire before a handler has used its CPU time.
+fn solo_with_long_timeout(ground: &Ground) -> Peer {
+    let flags = ["--solo", "--init", "--request-timeout", "50s"];
+    Peer { host: "0x1", server: crate::support::Server::start(&flags, &ground.path("solo")) }
+}
+
 fn create(peer: &Peer, tables: &[&str]) {
     for table in tables {
         assert!(admin(peer, "PUT", &format!("/admin/tables/{table}"), "{}").status < 300);
@@ -58,19 +65,30 @@ fn becomes(peer: &Peer, row: &str, value: Value) {
     within(|| Some(peer.get(row)).filter(|reply| reply.status == 200 && reply.json() == value));
 }
 
-fn kill_workers(peer: &Peer, signal: Signal) {
+fn workers(peer: &Peer) -> Vec<Pid> {
     let threads = std::fs::read_dir(format!("/proc/{}/task", peer.server.pid())).unwrap();
     let children =
         threads.filter_map(|thread| std::fs::read_to_string(thread.ok()?.path().join("children")).ok());
-    for pid in
-        children.collect::<String>().split_whitespace().filter_map(|pid| Pid::from_raw(pid.parse().ok()?))
-    {
+    children
+        .collect::<String>()
+        .split_whitespace()
+        .filter_map(|pid| Pid::from_raw(pid.parse().ok()?))
+        .collect()
+}
+
+fn kill_workers(peer: &Peer, signal: Signal) {
+    for pid in workers(peer) {
         let _ = kill_process(pid, signal);
     }
 }
 
 fn lab(ground: &Ground) -> Peer {
-    let peer = solo(ground, &["t", "seen", "watched"]);
+    with_lab(solo(ground, &[]))
+}
+
+/// Deploys [`LAB`] with its tables.
+fn with_lab(peer: Peer) -> Peer {
+    create(&peer, &["t", "seen", "watched"]);
     upload(&peer, "lab", LAB);
     peer
 }

@@ -17,7 +17,7 @@ const EVIL: &str = "export const limits = { runEvents: 200, cpuMillis: 300 }
 #[test]
 fn endless_code_and_endless_events_stop_at_their_limits() {
     let ground = Ground::new();
-    let peer = lab(&ground);
+    let peer = with_lab(solo_with_long_timeout(&ground));
     let port = peer.server.admin.rsplit(':').next().unwrap();
     upload(&peer, "evil", &EVIL.replace("ADMIN_PORT", port));
     for handler in ["spin", "grow", "dive"] {
@@ -48,10 +48,17 @@ fn endless_code_and_endless_events_stop_at_their_limits() {
     becomes(&peer, "/t/mended", json!(true));
 }
 
+/// Whether a worker has used 150 ms of user CPU time. Loading an app takes about 10 ms.
+fn is_spinning(worker: &Pid) -> bool {
+    let stat = std::fs::read_to_string(format!("/proc/{}/stat", worker.as_raw_nonzero())).unwrap_or_default();
+    // The 14th field is `utime`, in hundredths of a second.
+    stat.split(' ').nth(13).is_some_and(|utime| 15 <= utime.parse::<u64>().unwrap())
+}
+
 #[test]
 fn a_call_during_which_each_worker_crashes_fails_alone() {
     let ground = Ground::new();
-    let peer = solo(&ground, &[]);
+    let peer = solo_with_long_timeout(&ground);
     let code = "export const limits = { cpuMillis: 60000 }
         export function spin() { while (true) {} }
         export function fine() { return 1 }";
@@ -59,8 +66,9 @@ fn a_call_during_which_each_worker_crashes_fails_alone() {
     let reply = std::thread::scope(|scope| {
         let client = scope.spawn(|| post(&peer, "/crash@spin", json!(0)));
         within(|| {
-            std::thread::sleep(Duration::from_millis(300));
-            kill_workers(&peer, Signal::SEGV);
+            for worker in workers(&peer).into_iter().filter(is_spinning) {
+                let _ = kill_process(worker, Signal::SEGV);
+            }
             client.is_finished().then_some(())
         });
         client.join().unwrap()

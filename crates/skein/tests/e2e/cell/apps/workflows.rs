@@ -219,7 +219,7 @@ fn a_violated_index_is_named_through_workflows_and_dates_have_the_form_of_the_cl
 #[test]
 fn a_step_that_exceeds_its_cpu_time_starts_no_compensation() {
     let ground = Ground::new();
-    let peer = solo(&ground, &[]);
+    let peer = solo_with_long_timeout(&ground);
     let code = "export const limits = { cpuMillis: 100 }
         export async function spin(_, flow) {
           await flow.step('pay', () => { for (;;); }, { attempts: 1 }).catch(() => 'compensated')

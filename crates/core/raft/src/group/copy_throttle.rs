@@ -153,8 +153,13 @@ impl CopyThrottle {
         }
         // Unused capacity does not accumulate, so there are no bursts.
         let at = state.next.unwrap_or(now).max(now);
-        let bytes = load.bytes as f64 + load.logged as f64 * LOGGED_ROW_BYTES;
-        state.next = Some(at + Duration::from_secs_f64(bytes / rate) + load.worked.min(WORKED_MAX) * REST);
+        let mut cost = Duration::from_secs_f64(load.bytes as f64 / rate);
+        // A fixed rate counts only bytes, so that an operator can compare it with the write rate.
+        if self.wanted == CopyRate::Adaptive {
+            cost += Duration::from_secs_f64(load.logged as f64 * LOGGED_ROW_BYTES / rate);
+            cost += load.worked.min(WORKED_MAX) * REST;
+        }
+        state.next = Some(at + cost);
         at.saturating_duration_since(now)
     }
 }

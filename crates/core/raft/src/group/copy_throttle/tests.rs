@@ -91,6 +91,14 @@ async fn a_fixed_rate_is_kept_to() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_fixed_rate_counts_only_bytes() {
+    let throttle = CopyThrottle::new(CopyRate::Bytes(CHUNK as u64));
+    write_alone(&throttle, USUAL).await;
+    throttle.charge(Load { bytes: CHUNK, logged: 10_000, worked: Duration::from_millis(20), urgent: false });
+    assert_eq!(throttle.charge(Load::default()), Duration::from_secs(1));
+}
+
+#[tokio::test(start_paused = true)]
 async fn without_a_limit_nobody_waits_for_writers() {
     let pace = CopyThrottle::new(CopyRate::Unlimited);
     write_alone(&pace, USUAL).await;

@@ -349,6 +349,8 @@ pub(crate) enum HandoffRequest {
         from: Bytes,
         /// The approximate size limit for the response, in bytes.
         bytes: u32,
+        /// How many imports run one after another, including this one.
+        rounds: u32,
     },
     /// Reads the change log from the host that is exporting the rows.
     ChangeLog {

@@ -360,6 +360,15 @@ impl PeerState {
         }
     }
 
+    /// How many imports run one after another on this peer. A merge imports several slices into
+    /// each cohort, and only [`SIDE_BY_SIDE`] cohorts import at a time.
+    fn import_rounds(&self, change: &Resharding, group: RaftGroupId) -> u32 {
+        let slices = self.catalog_state().slice_moves().iter().filter(|it| it.to == group).count();
+        let replicas = change.cohorts.iter().filter_map(|it| self.groups.get(it.group));
+        let led = replicas.filter(|it| it.leader().borrow().leading).count();
+        (slices * led.div_ceil(SIDE_BY_SIDE)).max(1) as u32
+    }
+
     /// Copies the stored rows, beginning where the last attempt stopped.
     async fn copy_rows(
         &self,
@@ -368,6 +377,7 @@ impl PeerState {
         source: &mut ExportSource<'_>,
     ) -> Result<(), Interrupted> {
         let ExportSource { slice_move, of, host, export, .. } = *source;
+        let rounds = self.import_rounds(change, slice_move.to);
         let mut looked = Instant::now();
         loop {
             self.check_wanted(change, cohort)?;
@@ -376,7 +386,8 @@ impl PeerState {
             let (since, from, bytes) = (import.since, import.at, at_most(source.pace.chunk_bytes, cohort));
             tracing::trace!(slice = slice_move.number, epoch = of.epoch, %since, from = from.len(), floor = %import.floor,
                 "a chunk of rows");
-            let extract = HandoffRequest::Extract { of, change_log: export.change_log, since, from, bytes };
+            let extract =
+                HandoffRequest::Extract { of, change_log: export.change_log, since, from, bytes, rounds };
             let HandoffResponse::Rows(piece) = self.ask_exporting_replica(host, slice_move, extract).await?
             else {
                 return Err(Interrupted::Anew);

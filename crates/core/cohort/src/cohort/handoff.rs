@@ -247,7 +247,8 @@ impl Cohort {
     }
 
     /// Returns about `bytes_max` bytes of rows newer than `since`, starting at the given position.
-    /// An empty position means the beginning.
+    /// An empty position means the beginning. `rounds` is the number of imports that run one after
+    /// another; the more there are, the sooner the export becomes urgent.
     ///
     /// # Errors
     ///
@@ -260,6 +261,7 @@ impl Cohort {
         since: TxClock,
         from: Bytes,
         bytes_max: usize,
+        rounds: u32,
     ) -> Result<ExportedRows, RequestError> {
         self.check_change_log(given, change_log)?;
         let from = ExtractPosition::decode(&from).ok_or(RequestError::StaleHandoff)?;
@@ -277,7 +279,7 @@ impl Cohort {
         // log has been dropped and this check fails.
         self.check_change_log(given, change_log)?;
         self.inner.shared.change_logs.read(change_log, &start, read.next.as_ref(), since, logged);
-        let urgent = self.inner.shared.change_logs.exported(change_log, read.bytes.len());
+        let urgent = self.inner.shared.change_logs.exported(change_log, read.bytes.len(), rounds);
         let load = Load { bytes: read.bytes.len(), logged: read.rows, worked, urgent };
         let charge = |throttle: &Arc<dyn Throttle>| throttle.charge(load);
         let wait = self.inner.throttle.as_ref().map_or(Duration::ZERO, charge);

@@ -374,10 +374,13 @@ impl ChangeLogs {
     /// New versions add to the rows that remain to be read, so an export that is slower than the
     /// writers may never end. It should be twice as fast. The first writes are ignored, so that
     /// short exports are never urgent.
-    pub(crate) fn exported(&self, number: u64, bytes: usize) -> bool {
+    ///
+    /// If `rounds` slices are copied one after another, the waiting ones grow, too. Their writes
+    /// are assumed to equal this slice's. Ignoring them would double the time in every round.
+    pub(crate) fn exported(&self, number: u64, bytes: usize, rounds: u32) -> bool {
         locked(&self.change_logs).change_logs.get_mut(&number).is_some_and(|it| {
             it.bytes_exported += bytes as u64;
-            it.bytes_exported / 2 + self.bytes_max as u64 / 4 < it.bytes_written
+            it.bytes_exported / 2 + self.bytes_max as u64 / 4 < it.bytes_written.saturating_mul(rounds.into())
         })
     }
 
@@ -650,6 +653,30 @@ mod tests {
     }
 
     #[test]
+    fn slices_that_are_copied_in_turn_take_no_longer_than_one_large_slice() {
+        const STORED: usize = 256 << 20;
+        const WRITTEN_PER_STEP: usize = 1 << 20;
+        for slices in [1, 4, 16] {
+            let (change_logs, now) = (ChangeLogs::new(BYTES_MAX), Instant::now());
+            let (item, mut steps) = (Bytes::from(vec![0; WRITTEN_PER_STEP / slices]), 0);
+            for epoch in 1..=slices {
+                let (number, mut copied) = (change_logs.begin(of(0, epoch as u64), None, now), 0);
+                while copied < (STORED + steps * WRITTEN_PER_STEP) / slices {
+                    steps += 1;
+                    assert!(steps * WRITTEN_PER_STEP < 2 * STORED, "slice {epoch} of {slices} is late");
+                    change_logs.each(|it| it.push(item.clone()));
+                    change_logs.fetch(number, change_logs.items(number), 1, now).unwrap();
+                    // In the worst case, the throttle passes only urgent chunks.
+                    while change_logs.exported(number, 0, slices as u32) {
+                        change_logs.exported(number, item.len(), slices as u32);
+                        copied += item.len();
+                    }
+                }
+            }
+        }
+    }
+
+    #[test]
     fn an_export_is_urgent_while_it_is_not_twice_as_fast_as_the_writers() {
         const MIB: usize = 1 << 20;
         let (change_logs, now) = (ChangeLogs::new(BYTES_MAX), Instant::now());
@@ -658,7 +685,7 @@ mod tests {
             change_logs.each(|it| it.push(vec![0; MIB].into()));
             // Fetching the changes does not reduce the rows that remain.
             change_logs.fetch(number, change_logs.items(number), 1, now).unwrap();
-            change_logs.exported(number, exported * MIB)
+            change_logs.exported(number, exported * MIB, 1)
         });
         assert_eq!(is_urgent, [false, false, false, false, true, true, false, false, false, true]);
     }

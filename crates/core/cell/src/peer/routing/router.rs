@@ -482,9 +482,9 @@ async fn hand_over(
         HandoffRequest::Export(of) => {
             HandoffResponse::Exporting(me, cohort.start_export(of, deadline).await?)
         }
-        HandoffRequest::Extract { of, change_log, since, from, bytes } => {
+        HandoffRequest::Extract { of, change_log, since, from, bytes, rounds } => {
             let bytes = wire::CHUNK_BYTES_MAX.min(bytes as usize);
-            HandoffResponse::Rows(cohort.extract(of, change_log, since, from, bytes).await?)
+            HandoffResponse::Rows(cohort.extract(of, change_log, since, from, bytes, rounds).await?)
         }
         HandoffRequest::ChangeLog { of, change_log, from, bytes } => HandoffResponse::ChangeLog(
             cohort.change_log(of, change_log, from, wire::CHUNK_BYTES_MAX.min(bytes as usize))?,

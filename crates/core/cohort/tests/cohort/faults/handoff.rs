@@ -126,7 +126,7 @@ impl Carrier {
             }
             (Phase::Copy { epoch, given, whole, next }, Some(import)) => {
                 let piece = from
-                    .extract(self.scope_of(epoch), given.change_log, import.since, import.at, bytes_max)
+                    .extract(self.scope_of(epoch), given.change_log, import.since, import.at, bytes_max, 1)
                     .await?;
                 let is_last = piece.next.is_none();
                 to.import_rows(epoch, given.settled, piece, soon()).await?;
@@ -440,7 +440,7 @@ fn a_chunk_or_a_tail_of_an_attempt_that_is_over_is_refused() {
         let first = to.start_import(slice(1, 2), EXPORTER, 0, soon()).await.unwrap().epoch;
         let given = from.start_export(of(first), soon()).await.unwrap();
         let piece =
-            from.extract(of(first), given.change_log, TxClock::ZERO, Bytes::new(), 200).await.unwrap();
+            from.extract(of(first), given.change_log, TxClock::ZERO, Bytes::new(), 200, 1).await.unwrap();
         let second = to.start_import(slice(1, 2), EXPORTER, 0, soon()).await.unwrap().epoch;
         assert!(first < second);
         let late = to.import_rows(first, given.settled, piece.clone(), soon()).await;
@@ -448,7 +448,7 @@ fn a_chunk_or_a_tail_of_an_attempt_that_is_over_is_refused() {
         assert_eq!(to.import_changes(first, Bytes::new(), soon()).await, Err(RequestError::StaleHandoff));
         from.start_export(of(second), soon()).await.unwrap();
         assert_eq!(
-            from.extract(of(first), given.change_log, TxClock::ZERO, Bytes::new(), 200).await,
+            from.extract(of(first), given.change_log, TxClock::ZERO, Bytes::new(), 200, 1).await,
             Err(RequestError::StaleHandoff)
         );
         assert_eq!(from.change_log(of(first), given.change_log, 0, 200), Err(RequestError::StaleHandoff));
@@ -474,8 +474,10 @@ fn an_attempt_knows_of_a_chunk_that_was_on_its_way_when_it_began() {
         let first = to.start_import(slice(1, 2), EXPORTER, 0, soon()).await.unwrap();
         assert!(first.whole);
         let given = from.start_export(of(first.epoch), soon()).await.unwrap();
-        let piece =
-            from.extract(of(first.epoch), given.change_log, TxClock::ZERO, Bytes::new(), 200).await.unwrap();
+        let piece = from
+            .extract(of(first.epoch), given.change_log, TxClock::ZERO, Bytes::new(), 200, 1)
+            .await
+            .unwrap();
         assert!(piece.next.is_some());
         // The calls are made in this order, and the second begins before the first has returned.
         let late = to.import_rows(first.epoch, given.settled, piece, soon());
@@ -520,7 +522,7 @@ fn rows_that_are_handed_over_wait_for_writers_and_do_not_count_as_such() {
         let given = from.start_export(of(epoch), soon()).await.unwrap();
         let (mut at, mut chunks) = (Bytes::new(), 0);
         loop {
-            let piece = from.extract(of(epoch), given.change_log, TxClock::ZERO, at, 100).await.unwrap();
+            let piece = from.extract(of(epoch), given.change_log, TxClock::ZERO, at, 100, 1).await.unwrap();
             assert_eq!(piece.wait, Duration::from_millis(piece.chunk.len() as u64));
             chunks += 1;
             let next = piece.next.clone();

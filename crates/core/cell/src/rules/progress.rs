@@ -75,7 +75,8 @@ pub(crate) fn of_import(
         rows,
         rows_total: from.map(|from| share(from.rows).max(rows)),
         bytes_per_second,
-        seconds_left: seconds_left(&copy),
+        // The estimate assumes that the copy continues and that the slice does not grow.
+        seconds_left: seconds_left(&copy).filter(|_| waits_for.is_none()),
         waits_for,
     }
 }

@@ -56,6 +56,8 @@ const SIDE_BY_SIDE: usize = 4;
 /// The maximum time for which a chunk is throttled in favour of client writes. After a longer
 /// delay, the old cohort might drop the change log.
 const HELD_BACK_MAX: Duration = Duration::from_secs(10);
+/// What an import is waiting for while a fixed copy rate keeps it from outpacing the writers.
+const COPY_RATE_TOO_LOW: &str = "the --copy-rate limit, which should be at least twice the write rate";
 /// The delay before retrying a request that is blocked by pending transactions.
 const HELD_PAUSE: Duration = Duration::from_millis(3);
 /// How long a slice stays frozen while the new cohort waits for undecided transactions before
@@ -409,14 +411,16 @@ impl PeerState {
             let until = step_deadline();
             retry_while_pending(until, || cohort.import_rows(of.epoch, export.settled, piece.clone(), until))
                 .await?;
-            self.waits(slice_move.to, None);
+            let pause = piece.wait.max(here).min(HELD_BACK_MAX);
+            // Only a fixed copy rate delays an urgent chunk.
+            let is_limited = piece.urgent && !pause.is_zero() && piece.next.is_some();
+            self.waits(slice_move.to, is_limited.then(|| COPY_RATE_TOO_LOW.to_owned()));
             if let Some(import) = &cohort.ownership().import {
                 self.speeds().entry(slice_move.to).or_default().note(Instant::now(), import.bytes);
             }
             if piece.next.is_none() {
                 return Ok(());
             }
-            let pause = piece.wait.max(here).min(HELD_BACK_MAX);
             source.pace = source.pace.after_rows(piece.urgent, pause);
             let Pace { poll_interval, deferred_bytes, .. } = source.pace;
             let rested = Instant::now() + pause;

@@ -235,6 +235,30 @@ async fn resharding_outpaces_a_writer_that_appends_large_batches() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn status_reports_a_copy_rate_that_is_too_low_for_the_writers() {
+    let mut peers = Peers::new();
+    (peers.change_logs_bytes_max, peers.copy_rate) = (16 << 20, CopyRate::Bytes(50_000));
+    peers.start_all(1).await;
+    peers.put_atlas(1, &[&[1]]).await;
+    let (cell, value) = (peers.cell(1), format!("\"{}\"", "x".repeat(40 << 10)));
+    for row in 0.. {
+        assert!(row < 10_000, "the status does not mention the limit");
+        if row == 200 {
+            peers.put_atlas(1, &[&[1], &[1]]).await;
+        }
+        peers.put(1, &key(row), &value).await;
+        let mut moves = cell.monitor().status(soon()).await.cohorts.into_iter().filter_map(|it| it.moving);
+        if let Some(limited) = moves.find(|it| it.waits_for.iter().any(|it| it.contains("--copy-rate"))) {
+            assert_eq!(limited.seconds_left, None);
+            break;
+        }
+        // The change log must not overflow between two polls.
+        tokio::time::sleep(std::time::Duration::from_millis(10)).await;
+    }
+    peers.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rows_are_carried_over_in_pieces_that_fit_into_the_smallest_segments_of_the_log() {
     let mut peers = Peers::new();
     peers.log_segment_bytes = 64 << 10;

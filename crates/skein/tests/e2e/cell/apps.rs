@@ -10,6 +10,7 @@ mod secrets;
 mod waiting;
 mod workflows;
 
+use super::backups;
 use crate::support::peers::{Ground, Peer};
 use crate::support::shared::{problem, problem_saying, written};
 use crate::support::wire::{Connection, Reply, ask, head};
@@ -32,8 +33,7 @@ fn solo(ground: &Ground, tables: &[&str]) -> Peer {
 /// Starts a server for handlers that loop. Workers have a low priority, so on a busy machine the
 /// default request timeout may expire before a handler has used its CPU time.
 fn solo_with_long_timeout(ground: &Ground) -> Peer {
-    let flags = ["--solo", "--init", "--request-timeout", "50s"];
-    Peer { host: "0x1", server: crate::support::Server::start(&flags, &ground.path("solo")) }
+    backups::solo(&backups::path(ground, "solo"), &["--request-timeout", "50s"])
 }
 
 fn create(peer: &Peer, tables: &[&str]) {

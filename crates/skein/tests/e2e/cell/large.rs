@@ -133,10 +133,7 @@ fn an_upload_waits_out_a_full_disk() {
         let headers = [("Upload-Offset", &at[..]), ("Upload-Complete", "?1")];
         Some(send(&peer, "PATCH", &upload, &headers, &film[at.parse().unwrap()..]))
     };
-    within(|| {
-        disk.leave(512 << 10);
-        (send(&peer, "PUT", "/films/other", &[], b"1").status == 507).then_some(())
-    });
+    disk.leave_until_rejected(512 << 10, || send(&peer, "PUT", "/films/other", &[], b"1").status);
     problem(&rest().unwrap(), 507, "disk-full");
     disk.free();
     within(|| rest().filter(|reply| reply.status == 200));

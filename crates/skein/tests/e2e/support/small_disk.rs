@@ -1,6 +1,6 @@
 //! A disk that a test can fill.
 
-use super::said;
+use super::{said, within};
 use std::fs::{self, File};
 use std::io::{ErrorKind, Write as _};
 use std::path::{Path, PathBuf};
@@ -64,6 +64,15 @@ impl SmallDisk {
         self.fill(left.saturating_sub(bytes));
         let filler = File::options().write(true).open(self.path("filler")).unwrap();
         filler.set_len(filler.metadata().unwrap().len().saturating_sub(bytes.saturating_sub(left))).unwrap();
+    }
+
+    /// Keeps roughly `bytes` free until `write` returns status 507. Filling the disk once is not
+    /// enough, because the server may delete a file at any time.
+    pub fn leave_until_rejected(&self, bytes: u64, mut write: impl FnMut() -> u16) {
+        within(|| {
+            self.leave(bytes);
+            (write() == 507).then_some(())
+        });
     }
 
     pub fn free(&self) {

@@ -214,10 +214,7 @@ fn dropping_a_table_frees_a_full_disk() {
     (0..200).for_each(|row| assert_eq!(put(&format!("/large/{row:04}")), 200));
     // A purge needs a checkpoint, so the unflushed rows must fit into the space that is left.
     within(|| (8 * MIB < disk_use(&disk.path("data/cohorts"))).then_some(()));
-    within(|| {
-        disk.leave(4 * MIB);
-        (put("/large/more") == 507).then_some(())
-    });
+    disk.leave_until_rejected(4 * MIB, || put("/large/more"));
     // Sleep until the clock has passed the leader's timestamp ceiling.
     std::thread::sleep(Duration::from_secs(4));
     for (method, path) in [("DELETE", "/admin/tables/large"), ("POST", "/admin/tables/large/purge")] {

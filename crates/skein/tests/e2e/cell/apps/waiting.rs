@@ -103,10 +103,7 @@ fn events_wait_on_a_full_disk_and_spend_no_attempts() {
 
     let due = Instant::now() + Duration::from_secs(6);
     (50..100).for_each(|n| assert_eq!(post(&peer, "/lab@note?in=6s", json!(n)).status, 202));
-    within(|| {
-        disk.leave(3 * MIB);
-        (peer.ask("PUT", "/t/probe", &[], "1").status == 507).then_some(())
-    });
+    disk.leave_until_rejected(3 * MIB, || peer.ask("PUT", "/t/probe", &[], "1").status);
     let done = count(&peer, "seen");
     problem(&peer.ask("POST", "/lab@note", ASYNC, "100"), 507, "disk-full");
     sleep(due.saturating_duration_since(Instant::now()) + Duration::from_secs(2));

@@ -196,10 +196,7 @@ fn a_cell_short_of_space_drops_the_history_for_others_and_a_link_into_a_full_one
         response.status == 200
     });
 
-    eventually("osl is full", || {
-        disk.leave(3 * MIB);
-        http(&osl.http, "PUT", "/notes/probe", &[], "1").status == 507
-    });
+    disk.leave_until_rejected(3 * MIB, || http(&osl.http, "PUT", "/notes/probe", &[], "1").status);
     world.mend("ams");
     for key in 0..20 {
         put(&ams.http, &format!("/orders/{key}"), "1");

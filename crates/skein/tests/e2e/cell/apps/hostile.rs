@@ -63,6 +63,7 @@ fn a_call_during_which_each_worker_crashes_fails_alone() {
         export function spin() { while (true) {} }
         export function fine() { return 1 }";
     upload(&peer, "crash", code);
+    let began = Instant::now();
     let reply = std::thread::scope(|scope| {
         let client = scope.spawn(|| post(&peer, "/crash@spin", json!(0)));
         within(|| {
@@ -74,6 +75,7 @@ fn a_call_during_which_each_worker_crashes_fails_alone() {
         client.join().unwrap()
     });
     problem(&reply, 500, "app-failed");
+    assert_latency(began.elapsed(), Duration::from_secs(5));
     assert_eq!(ok(post(&peer, "/crash@fine", json!(0))), 1);
 }
 

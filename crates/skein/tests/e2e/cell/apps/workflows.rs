@@ -1,6 +1,8 @@
 //! Failures in workflows, and the commands that inspect, retry and cancel them.
 
 use super::*;
+use skein_testkit::assert_latency;
+use std::time::Instant;
 
 fn app(peer: &Peer, words: &[&str]) -> Value {
     serde_json::from_str(&peer.command(&[&["app"], words, &["--json"]].concat())).unwrap()
@@ -225,5 +227,7 @@ fn a_step_that_exceeds_its_cpu_time_starts_no_compensation() {
           await flow.step('pay', () => { for (;;); }, { attempts: 1 }).catch(() => 'compensated')
         }";
     upload(&peer, "a", code);
+    let began = Instant::now();
     problem_saying(&post(&peer, "/a@spin", json!(0)), 500, "app-failed", "CPU time");
+    assert_latency(began.elapsed(), Duration::from_secs(5));
 }

@@ -6,9 +6,21 @@ use crate::faults::survive::assert_survived;
 use crate::faults::workload::{Plan, run};
 use skein_cohort::RequestError;
 use skein_model::TxClock;
+use skein_storage::log::LogError;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::Instant;
 
 fn says_so(error: &RequestError) -> bool {
     matches!(error, RequestError::Unknown { .. } | RequestError::DiskFailed { .. })
+}
+
+async fn until(what: &str, holds: impl Fn() -> bool) {
+    let deadline = soon();
+    while !holds() {
+        assert!(Instant::now() < deadline, "timed out: {what}");
+        tokio::time::sleep(Duration::from_millis(1)).await;
+    }
 }
 
 #[test]
@@ -17,8 +29,11 @@ fn after_a_failed_sync_waiting_writers_hear_that_nothing_is_known_and_later_ones
         let machine = Machine::new();
         let journal = Journal::default();
         on_runtime(async {
-            let cohort = machine.start().await;
+            let log = machine.open_log();
+            let cohort = machine.try_start_with(log.clone()).await.unwrap();
             journal.write(&cohort, put(1, "a", "before"), soon()).await.unwrap();
+            // The log prepares its next segment in the background, and those syncs must not fail.
+            until("the next segment is ready", || 2 <= log.stats().segments).await;
             machine.disk.fail_sync_after(0);
             let waiting = (2..8).map(|n| journal.write(&cohort, put(n, "a", "during"), soon()));
             for result in futures_util::future::join_all(waiting).await {
@@ -32,6 +47,7 @@ fn after_a_failed_sync_waiting_writers_hear_that_nothing_is_known_and_later_ones
                 assert!(matches!(error, RequestError::DiskFailed { .. }), "{error}");
                 assert!(error.to_string().contains("injected sync failure"), "{error} names no cause");
             }
+            until("the replica has stopped", || cohort.failure().is_some()).await;
             let failure = cohort.failure();
             assert!(matches!(failure, Some(RequestError::DiskFailed { .. })), "{failure:?}");
             match journal.read(&cohort, "a", None, soon()).await {
@@ -42,6 +58,22 @@ fn after_a_failed_sync_waiting_writers_hear_that_nothing_is_known_and_later_ones
         let events = journal.events();
         assert_survived(&machine.crashed(seed), &events, &events, &format!("crash {seed}"));
     }
+}
+
+#[test]
+fn a_log_that_fails_between_writes_rejects_writes_and_allows_reads() {
+    let (machine, journal) = (Machine::new(), Journal::default());
+    on_runtime(async {
+        let log = machine.open_log();
+        let cohort = machine.try_start_with(log.clone()).await.unwrap();
+        journal.write(&cohort, put(1, "a", "before"), soon()).await.unwrap();
+        let source = Arc::new(std::io::Error::other("injected"));
+        log.stop(LogError::Failed { doing: "sync", file: "control".into(), source });
+        let error = journal.write(&cohort, put(2, "a", "after"), soon()).await.unwrap_err();
+        assert!(matches!(error, RequestError::DiskFailed { .. }), "{error}");
+        machine.advance(HOUR);
+        assert_eq!(journal.read(&cohort, "a", None, soon()).await.unwrap().value, Some(json("before")));
+    });
 }
 
 #[test]

@@ -40,7 +40,7 @@ async fn a_job_of_the_leader_moves_with_the_leadership_and_ends_with_its_peer() 
     peers.until("another peer runs it", |peers| matches!(running(peers)[..], [it] if it != first)).await;
     // Expect five references to the token: one from the test, three from the jobs and one from the
     // running step.
-    assert_eq!(Arc::strong_count(&token), 5);
+    peers.until("one step holds the token", |_| Arc::strong_count(&token) == 5).await;
     peers.stop().await;
     assert_eq!(Arc::strong_count(&token), 1);
 }

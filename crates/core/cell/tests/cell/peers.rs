@@ -290,7 +290,9 @@ impl Peers {
     /// Waits until this member sees `count` voters in the catalog group.
     pub async fn until_catalog_voters(&self, member: u64, count: usize) {
         let until = Instant::now() + PATIENCE;
-        while self.cell(member).catalog().info().voters.len() != count {
+        // A joint configuration still needs a majority of the old voters.
+        let catalog = self.cell(member).catalog();
+        while catalog.info().voters.len() != count || catalog.group().status().changing {
             assert!(Instant::now() < until, "last {:?}", self.cell(member).catalog().info());
             tokio::time::sleep(Duration::from_millis(20)).await;
         }

@@ -28,6 +28,22 @@ fn row(asked: &Asked) -> Reply {
     }
 }
 
+/// An address at which nothing listens. A port that was just closed might go to another test.
+const NOWHERE: &str = "127.0.0.1:1";
+
+/// A peer that rejects every write. After two retries, it asks for a pause of a minute, so that no
+/// attempt is in flight at the client's deadline. That would make the outcome unknown.
+async fn overloaded_peer() -> Peer {
+    let attempts = AtomicU32::new(0);
+    let peer = Peer::start(move |_| match attempts.fetch_add(1, Ordering::Relaxed) {
+        0 | 1 => Reply::problem(503, "overloaded"),
+        _ => Reply::problem(503, "overloaded").header("retry-after", 60),
+    })
+    .await;
+    peer.set_topology(&topology_json("0xC", &[("0x1", &peer.address())], Some("0x1")));
+    peer
+}
+
 #[tokio::test]
 async fn a_write_goes_to_the_leader_under_an_id() {
     let other = Peer::start(row).await;
@@ -78,9 +94,8 @@ async fn an_outcome_that_stays_unknown_is_reported_with_its_id_and_a_refusal_wit
     assert_eq!(error.certainty(), WriteCertainty::Unknown);
     assert!(peer.rows().iter().all(|asked| asked.header("transaction-id") == Some(id.to_string().as_str())));
 
-    let busy = Peer::start(|_| Reply::problem(503, "overloaded")).await;
-    busy.set_topology(&topology_json("0xC", &[("0x1", &busy.address())], Some("0x1")));
-    let client = Client::connect(config(&[&busy])).await.unwrap().within(Duration::from_secs(2));
+    let busy = overloaded_peer().await;
+    let client = Client::connect(config(&[&busy])).await.unwrap().within(Duration::from_secs(4));
     let error = client.put(&Table::id(1), "a", json(&1).unwrap()).await.unwrap_err();
     assert!(matches!(error, Error::Unavailable { .. }), "{error}");
     assert_eq!(error.certainty(), WriteCertainty::NotDone);
@@ -149,9 +164,8 @@ async fn an_address_that_another_cell_took_over_between_two_requests_gets_no_row
 
 #[tokio::test]
 async fn a_batch_under_an_id_that_was_given_may_have_been_written_before() {
-    let busy = Peer::start(|_| Reply::problem(503, "overloaded")).await;
-    busy.set_topology(&topology_json("0xC", &[("0x1", &busy.address())], Some("0x1")));
-    let client = Client::connect(config(&[&busy])).await.unwrap().within(Duration::from_secs(1));
+    let busy = overloaded_peer().await;
+    let client = Client::connect(config(&[&busy])).await.unwrap().within(Duration::from_secs(4));
     let batch = Batch::new().put(&Table::id(1), "a", json(&1).unwrap());
     let error = client.commit(&batch).await.unwrap_err();
     assert_eq!(error.certainty(), WriteCertainty::NotDone, "{error}");
@@ -182,12 +196,9 @@ async fn a_write_whose_id_was_given_up_by_the_cell_goes_on_under_another_unless_
 #[tokio::test]
 async fn lies_about_leaders_and_addresses_cost_time_only() {
     let honest = Peer::start(row).await;
-    let dead = Peer::start(row).await;
-    let nowhere = dead.address();
-    drop(dead);
     honest.set_topology(&topology_json(
         "0xC",
-        &[("0x1", nowhere.as_str()), ("0x2", "999.999.999.999:1")],
+        &[("0x1", NOWHERE), ("0x2", "999.999.999.999:1")],
         Some("0x1"),
     ));
     let client = Client::connect(config(&[&honest])).await.unwrap();
@@ -200,17 +211,15 @@ async fn a_restart_finds_the_cell_by_its_topology_file_and_ignores_a_damaged_one
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("cell");
     let (first, second) = (Peer::start(row).await, Peer::start(row).await);
-    let topology =
-        topology_json("0xC", &[("0x1", &first.address()), ("0x2", &second.address())], Some("0x1"));
+    let topology = topology_json("0xC", &[("0x1", NOWHERE), ("0x2", &second.address())], Some("0x1"));
     first.set_topology(&topology);
     second.set_topology(&topology);
     let with_topology_file = |peers: &[&Peer]| Config { topology_file: Some(path.clone()), ..config(peers) };
     drop(Client::connect(with_topology_file(&[&first])).await.unwrap());
 
-    let gone = first.address();
     drop(first);
     let mut later = with_topology_file(&[]);
-    later.contacts = vec![gone.clone()];
+    later.contacts = vec![NOWHERE.to_owned()];
     let client = Client::connect(later.clone()).await.unwrap();
     client.put(&Table::id(1), "a", json(&1).unwrap()).await.unwrap();
     assert_eq!(second.rows().len(), 1);

@@ -203,8 +203,8 @@ fn events_wait_for_their_time_and_runs_gather_or_drop_them() {
         assert_eq!(reply.status, 202, "{reply:?}");
         reply.said("location").to_owned()
     };
-    let soon = location(post(&peer, "/lab@add/soon?in=1s", json!(7)));
-    let never = location(post(&peer, "/lab@add/never?in=1s", json!(7)));
+    let soon = location(post(&peer, "/lab@add/soon?in=5s", json!(7)));
+    let never = location(post(&peer, "/lab@add/never?in=5s", json!(7)));
     assert_eq!(
         [peer.get(&soon).status, peer.get("/t/soon").status, peer.ask("DELETE", &never, &[], "").status],
         [202, 404, 204]

@@ -6,7 +6,7 @@ use crate::support::peers::{FIRST, Ground, Peer, SECOND};
 use crate::support::shared::{problem, written};
 use crate::support::wire::{Connection, ask, head};
 use crate::support::{clock::Clock, noise, said, skein, within};
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::Signal;
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 use std::time::{Duration, SystemTime};
@@ -14,10 +14,6 @@ use std::time::{Duration, SystemTime};
 const MIB: usize = 1 << 20;
 const PAYS: &str =
     "export const table = 'orders'; export function pay(_, db) { db.put('orders', db.key, 1) }";
-
-fn signal(peer: &Peer, signal: Signal) {
-    kill_process(Pid::from_raw(peer.server.pid() as i32).unwrap(), signal).unwrap();
-}
 
 #[test]
 fn large_transfers_end_with_their_user() {
@@ -108,12 +104,12 @@ fn a_peer_that_has_missed_a_revocation_forwards_no_call() {
     calls.iter_mut().for_each(|call| {
         within(|| (call.ask("POST", "/bank@pay/a", &headers, b"").status == 204).then_some(()))
     });
-    signal(&second, Signal::STOP);
+    second.server.signal(Signal::STOP);
     std::thread::scope(|scope| {
         scope.spawn(|| user(&["revoke", "thief"]));
         within(|| (first.ask("GET", "/flock", &headers, "").status == 401).then_some(()));
         calls.iter_mut().for_each(|call| call.send(&head("POST", "/bank@pay/b", &headers, b"")).unwrap());
-        signal(&second, Signal::CONT);
+        second.server.signal(Signal::CONT);
     });
     calls.iter_mut().for_each(|call| assert!(400 < call.reply_to("POST").unwrap().status));
 }
@@ -262,7 +258,7 @@ fn a_certificate_warns_before_it_expires_and_its_connections_end_afterwards() {
     within(|| first.server.complaints().contains("no longer trusted").then_some(()));
     assert_ne!(second.get("/table/1?key=a").status, 200);
     issue(&tls, SECOND, 100);
-    signal(&second, Signal::HUP);
+    second.server.signal(Signal::HUP);
     second.server.clears("certificate-expiring");
     second.put("/table/1?key=a", "2");
 }
@@ -295,6 +291,6 @@ fn an_expiring_ca_warns_until_no_certificate_depends_on_it() {
     write("ca.pem", &new.certificate);
     write("ca.key", &new.key);
     issue(&tls, FIRST, 100);
-    signal(&peer, Signal::HUP);
+    peer.server.signal(Signal::HUP);
     peer.server.clears("certificate-expiring");
 }

@@ -4,8 +4,8 @@
 
 use crate::support::peers::{FIRST, Ground, Peer, SECOND, THIRD, settled, wait_for_atlas};
 use crate::support::within;
+use rustix::process::Signal;
 use serde_json::{Value, json};
-use std::time::{Duration, Instant};
 
 const ROW: &str = "/table/0x1?key=apple";
 
@@ -44,12 +44,20 @@ fn from_one_server_to_three() {
     let third = ground.start(THIRD, Some(&first));
     wait_for_atlas(&[&third], &settled(&[&[FIRST]]));
     let all = [FIRST, SECOND, THIRD];
+    let has_store = |peer: &&Value| peer["store"].is_string();
+    within(|| (first.status()["peers"].as_array()?.iter().filter(has_store).count() == 3).then_some(()));
+    // Pause the new servers, so that each state lasts until the test has seen it.
+    second.server.signal(Signal::STOP);
+    third.server.signal(Signal::STOP);
     first.put_atlas(&[&all]);
     let mut target = all;
     target.sort_unstable();
     let step = |state: &str| json!([{ "state": state, "origin": [FIRST], "target": target }]);
-    assert_eq!(states(&first), [step("issuing"), step("moving"), settled(&[&all])]);
-    wait_for_atlas(&[&second, &third], &settled(&[&all]));
+    assert_eq!(first.atlas(), step("issuing"));
+    second.server.signal(Signal::CONT);
+    wait_for_atlas(&[&first], &step("moving"));
+    third.server.signal(Signal::CONT);
+    wait_for_atlas(&[&first, &second, &third], &settled(&[&all]));
     for peer in [&first, &second, &third] {
         assert_eq!(peer.get(ROW).text(), r#"{"v":"antelope"}"#);
     }
@@ -59,22 +67,6 @@ fn from_one_server_to_three() {
     let again = second.put(ROW, r#"{"v":"aardvark"}"#);
     let read = third.get(ROW);
     assert_eq!((read.text(), read.said("etag")), (r#"{"v":"aardvark"}"#, again.said("etag")));
-}
-
-/// Collects each atlas that a peer reports, until the atlas is settled.
-fn states(peer: &Peer) -> Vec<Value> {
-    let deadline = Instant::now() + Duration::from_secs(60);
-    let mut seen: Vec<Value> = Vec::new();
-    while Instant::now() < deadline {
-        let atlas = peer.atlas();
-        if seen.last() != Some(&atlas) {
-            seen.push(atlas.clone());
-        }
-        if atlas[0]["state"] == "settled" {
-            return seen;
-        }
-    }
-    panic!("the move did not end: {seen:?}");
 }
 
 #[test]

@@ -29,11 +29,6 @@ fn wait_for_member(observer: &Peer, host: &str) {
     });
 }
 
-fn signal(peer: &Peer, signal: rustix::process::Signal) {
-    let pid = rustix::process::Pid::from_raw(peer.server.pid() as i32).unwrap();
-    rustix::process::kill_process(pid, signal).unwrap();
-}
-
 #[test]
 #[ignore = "takes ten seconds or more; .ci/run includes it"]
 fn a_dead_peer_and_a_lost_majority_are_reported_until_they_are_back() {
@@ -105,17 +100,17 @@ fn a_peer_that_is_cut_off_is_not_ready_and_the_others_are() {
     let peers = ground.cell_of_three(&[]);
     peers[0].put("/table/0x1?key=a", "1");
     // A suspended process sends nothing, just like a partitioned peer.
-    peers[1..].iter().for_each(|peer| signal(peer, rustix::process::Signal::STOP));
+    peers[1..].iter().for_each(|peer| peer.server.signal(rustix::process::Signal::STOP));
     within(|| (ready(&peers[0].server).0 == 503).then_some(()));
-    peers[1..].iter().for_each(|peer| signal(peer, rustix::process::Signal::CONT));
+    peers[1..].iter().for_each(|peer| peer.server.signal(rustix::process::Signal::CONT));
     for peer in &peers {
         within(|| (ready(&peer.server).0 == 200).then_some(()));
     }
-    signal(&peers[0], rustix::process::Signal::STOP);
+    peers[0].server.signal(rustix::process::Signal::STOP);
     let (one, other) = (ready(&peers[1].server), ready(&peers[2].server));
     assert_eq!((one.0, other.0), (200, 200), "{one:?} {other:?}");
     within(|| (peers[1].server.metric("skein_peers_unhealthy") == 1.0).then_some(()));
-    signal(&peers[0], rustix::process::Signal::CONT);
+    peers[0].server.signal(rustix::process::Signal::CONT);
     within(|| (peers[1].server.metric("skein_peers_unhealthy") == 0.0).then_some(()));
 }
 
@@ -158,11 +153,7 @@ fn an_address_that_does_not_answer_is_reported_everywhere() {
 fn a_server_whose_own_name_is_unknown_starts_and_says_so() {
     let ground = Ground::new();
     let peer = ground.start_with(FIRST, None, &["--advertise-peer-addr", "db-0.no-such-host.invalid:6278"]);
-    assert!(
-        peer.server.complaints().contains("db-0.no-such-host.invalid:6278"),
-        "{}",
-        peer.server.complaints()
-    );
+    within(|| peer.server.complaints().contains("db-0.no-such-host.invalid:6278").then_some(()));
     peer.server.raises("address-unresolved");
     // Despite the alert, the peer works normally.
     within(|| {
@@ -488,9 +479,9 @@ fn a_peer_that_has_just_frozen_fails_the_check() {
     let [first, _second, third] = ground.cell_of_three(&[]);
     third.command(&["drain", "--wait"]);
     within(|| (checked(&first.server).0 == 0).then_some(()));
-    signal(&third, rustix::process::Signal::STOP);
+    third.server.signal(rustix::process::Signal::STOP);
     let (code, text) = checked(&first.server);
-    signal(&third, rustix::process::Signal::CONT);
+    third.server.signal(rustix::process::Signal::CONT);
     assert!(code == 1 && !text.contains("Can tolerate"), "{text}");
     within(|| (checked(&first.server).0 == 0).then_some(()));
 }

@@ -162,8 +162,12 @@ fn an_older_copy_of_a_directory_does_not_vote_acknowledged_writes_away() {
         (connected == 3).then_some(())
     });
     // Give the peers time to record the handshake data. Each peer records it only after the other
-    // end has responded.
-    std::thread::sleep(Duration::from_millis(500));
+    // end has responded, so the first two saves may lack it.
+    let marks = || fs::read(cell.dir(third).join("marks")).unwrap();
+    for _ in 0..3 {
+        let before = marks();
+        within(|| (marks() != before).then_some(()));
+    }
     other.server.kill();
     write(&leader, 20..120);
     follower.server.kill();

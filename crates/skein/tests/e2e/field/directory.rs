@@ -89,7 +89,7 @@ fn a_new_directory_in_the_place_of_a_removed_one_is_not_touched_by_the_old_serve
         let dir = root.path().join("db");
         let old = Server::solo(&dir);
         put(&old.http, "/table/1?key=old", "1");
-        fs::remove_dir_all(&dir).unwrap();
+        remove_in_use(&dir);
         let new = Server::solo(&dir);
         put(&new.http, "/table/1?key=new1", "1");
         if old_ends_first {

@@ -382,11 +382,6 @@ fn a_peer_without_room_for_the_rows_that_it_is_to_get_says_so() {
     reporter.server.clears("replica-rebuilding");
 }
 
-fn signal(peer: &Peer, signal: rustix::process::Signal) {
-    let pid = rustix::process::Pid::from_raw(peer.server.pid() as i32).unwrap();
-    rustix::process::kill_process(pid, signal).unwrap();
-}
-
 #[test]
 fn a_machine_that_was_paused_without_noticing_answers_no_read_with_what_was_true_before() {
     let cell = Cell::start_with(1, &["--confirm-reads"]);
@@ -397,7 +392,7 @@ fn a_machine_that_was_paused_without_noticing_answers_no_read_with_what_was_true
         assert_eq!(read.ask("GET", "/table/0x1?key=a", &[], b"").text(), "1");
     }
     let paused = Instant::now();
-    signal(leader, rustix::process::Signal::STOP);
+    leader.server.signal(rustix::process::Signal::STOP);
     other.put("/table/0x1?key=a", "2");
     // Send reads while the leader is suspended. They are queued until it resumes, as they would be
     // by a paused machine's network card.
@@ -405,7 +400,7 @@ fn a_machine_that_was_paused_without_noticing_answers_no_read_with_what_was_true
         read.send(&head("GET", "/table/0x1?key=a", &[], b"")).unwrap();
     }
     cell.hold_clocks_back(leader, paused.elapsed());
-    signal(leader, rustix::process::Signal::CONT);
+    leader.server.signal(rustix::process::Signal::CONT);
     for read in &mut reads {
         let reply = read.reply_to("GET").unwrap();
         assert!(reply.text() == "2" || reply.status == 503 || reply.status == 504, "{reply:?}");

@@ -6,7 +6,7 @@ use crate::support::shared::{Table, problem, problem_saying, written};
 use crate::support::start::Process;
 use crate::support::wire::{Connection, Reply, ask, head};
 use crate::support::{Server, within};
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::Signal;
 use serde_json::json;
 use skein_testkit::{assert_latency, skip};
 use std::io::{BufRead, BufReader, Write};
@@ -43,17 +43,23 @@ fn what_one_peer_acknowledged_the_others_know() {
     }
     // After a name is reassigned to another table, no peer uses the old table.
     for (i, id) in (0..6).zip([0x2001, 0x1001].into_iter().cycle()) {
+        let began = Instant::now();
         put_schema(&peers[i % 3], &format!("table t0 {{ id: {id}; }};"));
-        let found = peers[(i + 1) % 3].get("/t0/a").status;
-        assert_eq!(found, if id == 0x1001 { 200 } else { 404 }, "{i}");
+        // A schema change waits only this long for a peer that does not respond.
+        let (took, limit) = (began.elapsed(), Duration::from_millis(500));
+        let is_current = || peers[(i + 1) % 3].get("/t0/a").status == if id == 0x1001 { 200 } else { 404 };
+        if !is_current() {
+            assert!(limit <= took, "change {i} did not wait for the other peers");
+            assert_latency(took, limit);
+            within(|| is_current().then_some(()));
+        }
     }
     // A peer that was paused asks the others before it reports an unknown table.
     let away = &peers[2];
-    let pid = Pid::from_raw(away.server.pid().try_into().unwrap()).unwrap();
     for i in 0..3 {
-        kill_process(pid, Signal::STOP).unwrap();
+        away.server.signal(Signal::STOP);
         put_schema(&peers[0], &format!("table back{i} {{ id: 0x1001; }};"));
-        kill_process(pid, Signal::CONT).unwrap();
+        away.server.signal(Signal::CONT);
         let found = within(|| Some(away.get(&format!("/back{i}/a"))).filter(|it| it.status < 500));
         assert_eq!(found.status, 200, "{i}: {found:?}");
     }

@@ -50,6 +50,8 @@ impl Place {
         let pid = rustix::process::Pid::from_child(&child);
         rustix::process::kill_process(pid, rustix::process::Signal::INT).unwrap();
         assert_eq!(within(|| child.try_wait().unwrap()).code(), Some(130));
+        // This write commits after the batch that the import has abandoned.
+        put(&self.addr, "/table/0x2?key=barrier", "1");
         assert!(self.rows() < ROWS);
     }
 

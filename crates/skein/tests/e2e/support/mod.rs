@@ -11,6 +11,7 @@ pub mod start;
 pub mod wire;
 
 use rand::{Rng as _, SeedableRng as _};
+use rustix::process::{Pid, Signal, kill_process};
 use start::{Process, try_start};
 use std::io::Write as _;
 use std::path::Path;
@@ -207,13 +208,18 @@ impl Server {
 
     /// Sends SIGTERM.
     pub fn terminate(&self) {
-        let pid = rustix::process::Pid::from_child(&self.process.0);
-        rustix::process::kill_process(pid, rustix::process::Signal::TERM).unwrap();
+        self.signal(Signal::TERM);
     }
 
-    /// Waits for the process to exit.
+    pub fn signal(&self, signal: Signal) {
+        kill_process(Pid::from_child(&self.process.0), signal).unwrap();
+    }
+
+    /// Waits until the process has exited and all of its standard error has been read.
     pub fn wait(&mut self) -> ExitStatus {
-        within(|| self.process.0.try_wait().unwrap())
+        let status = within(|| self.process.0.try_wait().unwrap());
+        within(|| (Arc::strong_count(&self.complaints) == 1).then_some(()));
+        status
     }
 
     /// Kills the process to simulate a crash.

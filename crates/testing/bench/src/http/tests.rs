@@ -170,8 +170,8 @@ async fn a_fill_writes_all_its_rows_in_one_batch() {
 
 #[tokio::test]
 async fn a_server_that_is_not_there_is_named() {
-    // Bind and drop a listener to find a free port.
-    let address = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+    // No process listens on port 1 by default.
+    let address = std::net::SocketAddr::from(([127, 0, 0, 1], 1));
     let error = HttpTarget::at(address, "h", "0x1").connect(0).await.unwrap_err();
     assert_eq!(error.to_string(), format!("cannot connect to {address}"));
 }

@@ -1,26 +1,18 @@
 //! Tests a failed log sync, which leaves the disk contents unknown.
 
 use crate::faults::journal::Journal;
-use crate::faults::machine::{EPOCH, HOUR, Machine, Random, TABLE, json, on_runtime, put, seeds, soon};
+use crate::faults::machine::{
+    EPOCH, HOUR, Machine, Random, TABLE, json, on_runtime, put, seeds, soon, until,
+};
 use crate::faults::survive::assert_survived;
 use crate::faults::workload::{Plan, run};
 use skein_cohort::RequestError;
 use skein_model::TxClock;
 use skein_storage::log::LogError;
 use std::sync::Arc;
-use std::time::Duration;
-use tokio::time::Instant;
 
 fn says_so(error: &RequestError) -> bool {
     matches!(error, RequestError::Unknown { .. } | RequestError::DiskFailed { .. })
-}
-
-async fn until(what: &str, holds: impl Fn() -> bool) {
-    let deadline = soon();
-    while !holds() {
-        assert!(Instant::now() < deadline, "timed out: {what}");
-        tokio::time::sleep(Duration::from_millis(1)).await;
-    }
 }
 
 #[test]

@@ -400,10 +400,13 @@ fn a_seal_waits_until_a_transaction_over_several_cohorts_has_ended() {
         }
         let Phase::Follow { epoch, .. } = carrier.phase else { unreachable!() };
         let of = carrier.scope_of(epoch);
+        // A refused freeze blocks transactions only briefly, so no time may pass.
+        tokio::time::pause();
         assert_eq!(from.freeze(of, soon()).await, Err(RequestError::TransactionsPending { held: 1 }));
         // New transactions that would delay the freeze cannot start.
         let another = write_of(2, &key, WriteOp::Delete);
         let refused = from.begin(begin(&another), Duration::ZERO, soon()).await;
+        tokio::time::resume();
         assert!(matches!(refused, Err(RequestError::Moved { .. })), "{refused:?}");
         let about = hash(&key);
         let asked = skein_cohort::two_phase::TxQuery {

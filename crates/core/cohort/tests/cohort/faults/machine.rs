@@ -78,6 +78,15 @@ pub fn soon() -> Instant {
     Instant::now() + Duration::from_secs(60)
 }
 
+/// Waits for a condition that another thread or task establishes.
+pub async fn until(what: &str, holds: impl Fn() -> bool) {
+    let deadline = soon();
+    while !holds() {
+        assert!(Instant::now() < deadline, "timed out: {what}");
+        tokio::time::sleep(Duration::from_millis(1)).await;
+    }
+}
+
 pub fn after_millis(millis: u64) -> Instant {
     Instant::now() + Duration::from_millis(millis)
 }
@@ -181,7 +190,10 @@ impl Machine {
         let held = HeldSyncs::default();
         let gate = held.clone();
         self.disk.on_sync(move |_| {
-            gate.reached.fetch_add(1, Ordering::SeqCst);
+            // The recycler prepares segments at any time. Only the syncs of entries count.
+            if std::thread::current().name() != Some("log-recycler") {
+                gate.reached.fetch_add(1, Ordering::SeqCst);
+            }
             let (released, changed) = &*gate.gate;
             let guard = released.lock().unwrap();
             drop(changed.wait_while(guard, |released| !*released).unwrap());

@@ -49,8 +49,8 @@ fn a_checkpoint_gives_the_logs_segments_back_and_the_rows_stay() {
         assert_eq!(machine.engine.durable_position(), 0);
         cohort.checkpoint().await.unwrap();
         assert!(machine.engine.durable_position() > 0);
-        // Only the current segment, the next segment and the spare segments may remain.
-        purged_to(&machine, &cohort, 4).await;
+        // Only the current segment, one or two prepared segments and two spares may remain.
+        purged_to(&machine, &cohort, 5).await;
         assert_eq!(cohort.log_bytes_since_checkpoint(), 0);
         // Another checkpoint, without new data.
         cohort.checkpoint().await.unwrap();

@@ -1,7 +1,7 @@
 //! Tests running out of disk space and recovering once space is freed.
 
 use crate::faults::journal::Journal;
-use crate::faults::machine::{Machine, after_millis, id, json, on_runtime, op, put, soon, tx};
+use crate::faults::machine::{Machine, after_millis, id, json, on_runtime, op, put, soon, tx, until};
 use crate::faults::survive::{assert_survived, check};
 use skein_cohort::{Cohort, Outcome, RequestError};
 use skein_model::WriteOp;
@@ -141,6 +141,9 @@ fn a_full_store_keeps_what_the_log_has_refuses_more_and_catches_up_when_there_is
         let both = vec![op("a", WriteOp::Update(json("two"))), op("b", WriteOp::Update(json("two")))];
         let stuck = journal.write(&cohort, tx(2, both), after_millis(30)).await;
         assert!(matches!(stuck, Err(RequestError::Unknown { .. })), "{stuck:?}");
+        until("the entry is committed", || cohort.status().committed_end == cohort.status().log_end).await;
+        // The commit has woken the applier, which runs on this thread before the timer fires.
+        tokio::time::sleep(Duration::from_millis(1)).await;
         // Current reads return what was acknowledged.
         for (key, value) in [("a", Some(json("before"))), ("b", None)] {
             let read = journal.read(&cohort, key, None, soon()).await.unwrap();

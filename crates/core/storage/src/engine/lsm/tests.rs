@@ -289,6 +289,8 @@ fn background_threads_keep_the_trees_in_shape() {
         round += 1;
         engine.write(batch(round), round).unwrap();
     }
+    // After this flush, the number of runs can only decrease.
+    engine.checkpoint().unwrap();
     // The history keyspace is allowed a few more runs than the other keyspaces.
     let is_in_shape = |stats: &EngineStats| {
         let runs = Keyspace::ALL.map(|keyspace| (keyspace, stats.l0_runs[keyspace.slot()]));

@@ -36,6 +36,8 @@ fn forget(log: &Log, id: u64) {
 fn hundreds_of_groups_come_back_as_they_were_and_share_the_syncs() {
     let disk = MemDisk::new();
     let log = open(&disk);
+    // Appends share a sync only if they arrive while the previous one is in progress.
+    disk.sync_delay(Duration::from_millis(5));
     for id in 0..GROUPS {
         log.group(id).save_vote(Bytes::from(id.to_le_bytes().to_vec()), ignore()).unwrap();
     }
@@ -43,6 +45,7 @@ fn hundreds_of_groups_come_back_as_they_were_and_share_the_syncs() {
         append_round(&log, 0..GROUPS, index);
     }
     assert!(log.stats().syncs < 2000, "{:?}", log.stats());
+    disk.sync_delay(Duration::ZERO);
     for id in 0..GROUPS {
         wait(|done| log.group(id).purge(id % 20, Bytes::new(), done)).unwrap();
     }

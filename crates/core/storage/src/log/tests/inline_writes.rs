@@ -51,6 +51,7 @@ fn damage_to_the_last_entry_of_a_turn_is_noticed_once_the_log_has_been_idle() {
     // Run twice, to check that the writer is woken from the sleep that follows the first durability
     // mark.
     for (index, last_sequence) in [(1, 2), (2, 4)] {
+        eventually("ending the round", || log.group(1).turn().is_some());
         append_here(&log.group(1), index).0.unwrap();
         eventually("writing a mark", || Log::verify(&disk.killed()).unwrap().last_sequence == last_sequence);
     }

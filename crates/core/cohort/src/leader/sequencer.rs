@@ -17,6 +17,7 @@ use crate::rules::two_phase::TxState;
 use bytes::Bytes;
 use hashbrown::HashMap;
 use indexes::IndexKeys;
+use latest::ProposedRow;
 use skein_model::index::Unreserved;
 use skein_model::planted::{self, Bug};
 use skein_model::system_tables::MARKERS;
@@ -58,8 +59,8 @@ pub struct Observed {
     pub fired: Vec<Fired>,
     /// The transaction's operations on indexed tables.
     pub indexed: Vec<Indexed>,
-    /// The positions of replicated writes that have already been received. If such a duplicate
-    /// loses to another version, it does not count as a conflict.
+    /// The positions of replicated writes that had already been received as of `sequence`. If such
+    /// a duplicate loses to another version, it does not count as a conflict.
     pub repeated: BTreeSet<usize>,
 }
 
@@ -183,12 +184,6 @@ pub fn depends_on_rows(tx: &Transaction) -> bool {
 /// Whether the transaction patches existing values.
 pub fn has_changes(tx: &Transaction) -> bool {
     tx.ops.iter().any(|op| matches!(op.op, WriteOp::Change(_)))
-}
-
-#[derive(Debug, Clone, Copy)]
-struct ProposedRow {
-    latest: Latest,
-    sequence: u64,
 }
 
 /// The latest proposed state of a transaction.
@@ -428,7 +423,7 @@ impl Sequencer {
         if let Some(value) = computed {
             self.values.insert(row.clone(), value.clone(), self.sequence, self.applied);
         }
-        self.rows.insert(row, ProposedRow { latest, sequence: self.sequence });
+        self.rows.entry(row).or_default().replace(latest, self.sequence, self.forgotten);
     }
 
     /// Forgets the value and the index keys of a row's proposed version.
@@ -576,9 +571,11 @@ impl Sequencer {
             let (collides, is_stale) = stored.refuses(op, tx.condition, at);
             if op.or_skip && (collides || is_stale) {
                 judged.skipped.insert(position);
-                judged
-                    .conflicts
-                    .extend(stored.conflict(op).filter(|_| !observed.repeated.contains(&position)));
+                let is_repeated = || {
+                    observed.repeated.contains(&position)
+                        || self.rows.get(&(op.table, op.key.clone())).is_some_and(|row| row.has_received(op))
+                };
+                judged.conflicts.extend(stored.conflict(op).filter(|_| !is_repeated()));
                 continue;
             }
             if collides {

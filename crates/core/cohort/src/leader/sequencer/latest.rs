@@ -91,6 +91,33 @@ impl Latest {
     }
 }
 
+/// The sequencer's cache entry for a row: the versions that a recent lookup may have missed.
+#[derive(Debug, Default)]
+pub(super) struct ProposedRow {
+    pub(super) latest: Latest,
+    /// The entry that contains `latest`.
+    pub(super) sequence: u64,
+    /// The entry and origin of each earlier version that was replicated from another cell.
+    replaced: Vec<(u64, Origin)>,
+}
+
+impl ProposedRow {
+    /// Adds a version from entry `sequence`, and evicts the versions up to entry `forgotten`.
+    pub(super) fn replace(&mut self, latest: Latest, sequence: u64, forgotten: u64) {
+        self.replaced.retain(|(entry, _)| forgotten < *entry);
+        if let Some(origin) = self.latest.origin.filter(|_| !Origin::is_local(self.latest.origin)) {
+            self.replaced.push((self.sequence, origin));
+        }
+        (self.latest, self.sequence) = (latest, sequence);
+    }
+
+    /// Whether the operation is a replicated write that duplicates one of the cached versions.
+    pub(super) fn has_received(&self, op: &RowOp) -> bool {
+        !Origin::is_local(op.origin)
+            && (self.latest.origin == op.origin || self.replaced.iter().any(|it| Some(it.1) == op.origin))
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -71,12 +71,13 @@ impl Sequencer {
         {
             return;
         }
-        for (op, seen) in tx.ops.iter().zip(&mut observed.rows) {
-            if let Some(row) = self.rows.get(&(op.table, op.key.clone()))
-                && observed.sequence < row.sequence
-                && row.sequence <= self.applied
-            {
+        for (position, (op, seen)) in tx.ops.iter().zip(&mut observed.rows).enumerate() {
+            let Some(row) = self.rows.get(&(op.table, op.key.clone())) else { continue };
+            if observed.sequence < row.sequence && row.sequence <= self.applied {
                 *seen = row.latest;
+            }
+            if row.has_received(op) {
+                observed.repeated.insert(position);
             }
         }
         observed.sequence = self.applied;

@@ -3,7 +3,7 @@ use crate::rules::clock::CohortClock;
 use crate::rules::entry::WriteEntry;
 use proptest::prelude::*;
 use skein_model::locked;
-use skein_model::{ContentType, Expect, RowOp, Value};
+use skein_model::{ContentType, Expect, Origin, Precedes, RowOp, SiteId, Value};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
@@ -88,6 +88,41 @@ fn a_condition_is_checked_against_a_version_that_is_only_proposed() {
     assert_eq!(refused(&b.write(&conditional, &nothing_seen)), Refusal::Stale { op: 0, latest: first });
     conditional.condition = Some(first);
     assert!(first < committed(&b.write(&conditional, &nothing_seen)));
+}
+
+/// A replicated write waits while other writes to its row overtake it. It conflicts with the local
+/// write unless one of the others was its duplicate.
+#[test]
+fn a_replicated_write_that_its_duplicate_overtakes_is_not_a_conflict() {
+    const HOME: SiteId = SiteId(1);
+    let local = RowOp { origin: Some(Origin::here(HOME)), ..row("a", WriteOp::Update(value("1"))) };
+    let replicated = |time| RowOp {
+        origin: Some(Origin { time: TxClock(time), site: SiteId(2) }),
+        expect: vec![Expect::Precedes(Precedes { home: HOME, lists_conflict: true, needs_history: false })],
+        or_skip: true,
+        ..local.clone()
+    };
+    let lookup = |sequence| Observed { sequence, rows: vec![Latest::default()], ..Observed::default() };
+    // In the lock queue, a request can outlive the cached versions.
+    for entries_in_queue in [0, 1, MEMORY + 1] {
+        for (time, conflicts) in [(10, 0), (15, 1), (20, 0), (25, 1)] {
+            let mut b = Bench::new();
+            let (waiting, mut observed) = (b.tx(vec![replicated(time)]), lookup(0));
+            for op in [replicated(10), replicated(20), local.clone(), local.clone()] {
+                let tx = b.tx(vec![op]);
+                committed(&b.write(&tx, &lookup(b.sequencer.applied)));
+                b.take();
+                for _ in 0..entries_in_queue {
+                    let sequence = b.sequencer.touch(&[]);
+                    b.take();
+                    b.sequencer.applied(sequence);
+                    b.sequencer.keep_current(&waiting, &mut observed);
+                }
+            }
+            committed(&b.write(&waiting, &observed));
+            assert_eq!(b.take().decisions[0].writes.len(), conflicts, "{time}, {entries_in_queue}");
+        }
+    }
 }
 
 #[test]

@@ -25,7 +25,7 @@ use crate::peer::state::PeerState;
 use crate::rules::wire::{HandoffRequest, HandoffResponse, RowRequest, RowResponse};
 use crate::tasks::runner::{Job, JobResult, Next};
 use backlog::Backlog;
-use pace::Pace;
+use pace::{Pace, Urgency};
 use skein_catalog::CatalogState;
 use skein_catalog::state::resharding::{ReshardPhase, Resharding, SliceMove};
 use skein_catalog::supervisor::Report;
@@ -412,8 +412,8 @@ impl PeerState {
             retry_while_pending(until, || cohort.import_rows(of.epoch, export.settled, piece.clone(), until))
                 .await?;
             let pause = piece.wait.max(here).min(HELD_BACK_MAX);
-            // Only a fixed copy rate delays an urgent chunk.
-            let is_limited = piece.urgent && !pause.is_zero() && piece.next.is_some();
+            let urgency = Urgency::of_chunk(piece.urgent, pause);
+            let is_limited = urgency == Urgency::RateLimited && piece.next.is_some();
             self.waits(slice_move.to, is_limited.then(|| COPY_RATE_TOO_LOW.to_owned()));
             if let Some(import) = &cohort.ownership().import {
                 self.speeds().entry(slice_move.to).or_default().note(Instant::now(), import.bytes);
@@ -421,7 +421,7 @@ impl PeerState {
             if piece.next.is_none() {
                 return Ok(());
             }
-            source.pace = source.pace.after_rows(piece.urgent, pause);
+            source.pace = source.pace.after_rows(urgency);
             let Pace { poll_interval, deferred_bytes, .. } = source.pace;
             let rested = Instant::now() + pause;
             loop {

@@ -5,6 +5,27 @@ use super::backlog::Backlog;
 use std::time::Duration;
 use tokio::time::Instant;
 
+/// Whether the copy of the stored rows keeps ahead of the writers.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(super) enum Urgency {
+    Ahead,
+    Behind,
+    /// The copy is behind, and a fixed copy rate prevents it from catching up.
+    RateLimited,
+}
+
+impl Urgency {
+    /// Classifies a chunk of stored rows, which the throttle has delayed by `pause`.
+    pub(super) fn of_chunk(is_urgent: bool, pause: Duration) -> Urgency {
+        match is_urgent {
+            false => Urgency::Ahead,
+            true if pause.is_zero() => Urgency::Behind,
+            // Only a fixed copy rate delays an urgent chunk.
+            true => Urgency::RateLimited,
+        }
+    }
+}
+
 /// How an import reads from the exporting replica.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) struct Pace {
@@ -28,13 +49,13 @@ impl Pace {
     const URGENT: Pace =
         Pace { chunk_bytes: 1 << 20, poll_interval: Duration::from_millis(25), deferred_bytes: 0 };
 
-    /// The pace after a chunk of stored rows, which the throttle has delayed by `pause`.
-    pub(super) fn after_rows(self, is_urgent: bool, pause: Duration) -> Pace {
-        match is_urgent {
-            true if pause.is_zero() => Pace::URGENT,
-            // Only a fixed copy rate delays an urgent chunk, and larger chunks cannot raise it.
-            true => Pace { chunk_bytes: Pace::NORMAL.chunk_bytes, ..self },
-            false => self,
+    /// The pace after a chunk of stored rows.
+    pub(super) fn after_rows(self, urgency: Urgency) -> Pace {
+        match urgency {
+            Urgency::Ahead => self,
+            Urgency::Behind => Pace::URGENT,
+            // Larger chunks would only lengthen the pauses.
+            Urgency::RateLimited => Pace { chunk_bytes: Pace::NORMAL.chunk_bytes, ..self },
         }
     }
 
@@ -54,11 +75,11 @@ mod tests {
     #[test]
     fn chunks_stay_large_unless_a_fixed_rate_limits_the_import() {
         let pause = Duration::from_millis(10);
-        assert_eq!(Pace::NORMAL.after_rows(false, Duration::ZERO), Pace::NORMAL);
-        assert_eq!(Pace::NORMAL.after_rows(true, Duration::ZERO), Pace::URGENT);
-        assert_eq!(Pace::URGENT.after_rows(false, pause), Pace::URGENT);
-        assert_eq!(Pace::NORMAL.after_rows(true, pause), Pace::NORMAL);
-        let limited = Pace::URGENT.after_rows(true, pause);
+        assert_eq!(Pace::NORMAL.after_rows(Urgency::of_chunk(false, Duration::ZERO)), Pace::NORMAL);
+        assert_eq!(Pace::NORMAL.after_rows(Urgency::of_chunk(true, Duration::ZERO)), Pace::URGENT);
+        assert_eq!(Pace::URGENT.after_rows(Urgency::of_chunk(false, pause)), Pace::URGENT);
+        assert_eq!(Pace::NORMAL.after_rows(Urgency::of_chunk(true, pause)), Pace::NORMAL);
+        let limited = Pace::URGENT.after_rows(Urgency::of_chunk(true, pause));
         assert_eq!(limited, Pace { chunk_bytes: Pace::NORMAL.chunk_bytes, ..Pace::URGENT });
     }
 

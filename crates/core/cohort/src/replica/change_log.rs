@@ -670,6 +670,7 @@ mod tests {
                     while change_logs.exported(number, 0, slices as u32) {
                         change_logs.exported(number, item.len(), slices as u32);
                         copied += item.len();
+                        assert!(copied < 4 * STORED, "slice {epoch} of {slices} is always urgent");
                     }
                 }
             }

@@ -5,7 +5,7 @@ use crate::support::peers::{FIRST, Ground, Peer, SECOND, THIRD};
 use crate::support::shared::problem_saying;
 use crate::support::wire::{Reply, ask};
 use crate::support::{run, said, within};
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::Signal;
 use serde_json::{Value, json};
 
 fn admin(peer: &Peer, method: &str, target: &str, body: &str) -> Reply {
@@ -133,8 +133,7 @@ fn a_plan_is_that_of_the_command_and_can_be_applied_and_cancelled() {
     // The move cannot complete while its only target is frozen.
     let before = first.atlas();
     let plan = ok(&first, "POST", "/admin/atlas/plan", &json!({"atlas": [{"hosts": [THIRD]}]}).to_string());
-    let pid = Pid::from_raw(third.server.pid() as i32).unwrap();
-    kill_process(pid, Signal::STOP).unwrap();
+    third.server.signal(Signal::STOP);
     let version = format!("\"{}\"", plan["atlasVersion"]);
     let body = plan["atlas"].to_string();
     let applied = ask(&first.server.admin, "PUT", "/admin/atlas", &[("if-match", &version)], body.as_bytes());
@@ -142,7 +141,7 @@ fn a_plan_is_that_of_the_command_and_can_be_applied_and_cancelled() {
     let cancelled =
         within(|| Some(admin(&second, "POST", "/admin/atlas/cancel", "")).filter(|it| it.status != 412));
     assert_eq!(cancelled.json()["cancelled"], true, "{cancelled:?}");
-    kill_process(pid, Signal::CONT).unwrap();
+    third.server.signal(Signal::CONT);
     within(|| (first.atlas() == before).then_some(()));
 }
 
@@ -178,7 +177,7 @@ fn a_hot_row_and_a_frozen_leader_show_on_any_peer() {
 
     let leader = within(|| peers[0].status()["cohorts"][0]["leader"].as_str().map(str::to_owned));
     let (frozen, others): (Vec<&Peer>, Vec<&Peer>) = peers.iter().partition(|peer| peer.host == leader);
-    kill_process(Pid::from_raw(frozen[0].server.pid() as i32).unwrap(), Signal::STOP).unwrap();
+    frozen[0].server.signal(Signal::STOP);
     others[0].put("/table/0x1?key=late", "1");
     let stats = ok(others[1], "GET", "/admin/stats?of=slow&host=all", "");
     let slow = &stats["slow"][0];

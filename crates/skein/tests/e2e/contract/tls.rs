@@ -94,10 +94,7 @@ async fn nonsense_after_the_first_byte_of_tls_closes_that_connection_only() {
 #[tokio::test]
 async fn a_changed_certificate_is_used_at_once_and_a_wrong_one_never() {
     let secure = Secure::start(&["--advertise-http-addr", "127.0.0.1:7070"]);
-    let hang_up = || {
-        let pid = rustix::process::Pid::from_raw(i32::try_from(secure.server.pid()).unwrap()).unwrap();
-        rustix::process::kill_process(pid, rustix::process::Signal::HUP).unwrap();
-    };
+    let hang_up = || secure.server.signal(rustix::process::Signal::HUP);
     let said = |text: &str| within(|| secure.server.complaints().contains(text).then_some(()));
     std::fs::write(secure.tls.join("https.pem"), "-----BEGIN CERTIFICATE-----\nhalf").unwrap();
     hang_up();

@@ -4,6 +4,9 @@
 use crate::support::peers::{FIRST, Ground, Peer, SECOND, THIRD, settled, start_all, wait_for_atlas};
 use crate::support::start::own_loopback;
 use crate::support::{run, said, within};
+use skein_model::{HostId, StoreId};
+use skein_storage::small_file::Kind;
+use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -155,19 +158,17 @@ fn an_older_copy_of_a_directory_does_not_vote_acknowledged_writes_away() {
     let (leads, follows, third) = (leader.host, follower.host, other.host);
     follower.server.kill();
     cell.copy(follows);
+    let (copied_mark, _) = saved_marks(&cell.dir(follows));
     let follower = cell.start(follows);
     within(|| {
         let connected =
             other.status()["peers"].as_array()?.iter().filter(|it| it["connected"] == true).count();
         (connected == 3).then_some(())
     });
-    // Give the peers time to record the handshake data. Each peer records it only after the other
-    // end has responded, so the first two saves may lack it.
-    let marks = || fs::read(cell.dir(third).join("marks")).unwrap();
-    for _ in 0..3 {
-        let before = marks();
-        within(|| (marks() != before).then_some(()));
-    }
+    // A mark from a handshake is saved at once, without waiting for the next periodic save.
+    let (connected_at, host) = (Instant::now(), follows.parse().unwrap());
+    within(|| (copied_mark < *saved_marks(&cell.dir(third)).1.get(&host)?).then_some(()));
+    skein_testkit::assert_latency(connected_at.elapsed(), Duration::from_millis(500));
     other.server.kill();
     write(&leader, 20..120);
     follower.server.kill();
@@ -185,6 +186,16 @@ fn an_older_copy_of_a_directory_does_not_vote_acknowledged_writes_away() {
     leader.server.kill();
     assert_rows(&other, 0..120);
     write(&other, 120..121);
+}
+
+/// The numbers of the newest rollback detection marks in a healthy peer's directory: its own, and
+/// those of the other peers.
+fn saved_marks(dir: &Path) -> (u64, BTreeMap<HostId, u64>) {
+    type Layout = (u64, Vec<u64>, u64, BTreeMap<HostId, (StoreId, u64, u64)>, Vec<()>, u64);
+    let file = fs::read(dir.join("marks")).unwrap();
+    let body = Kind { name: "skein-marks", format: 2, bytes_max: 1 << 20 }.body(&file, "marks").unwrap();
+    let (own, _, _, others, ..): Layout = skein_cell::codec::decode("marks", body).unwrap();
+    (own, others.into_iter().map(|(host, (_, number, _))| (host, number)).collect())
 }
 
 /// Runs `skein recover` against a peer. Returns whether it succeeded, and its output.

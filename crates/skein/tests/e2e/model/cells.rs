@@ -5,6 +5,7 @@ use super::reference::{BRIEF_SECONDS, Table};
 use crate::support::start::own_loopback;
 use crate::support::wire::{Connection, Reply, ask, head};
 use crate::support::{Server, said, skein, within};
+use rustix::process::Signal;
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader, Write};
@@ -182,14 +183,7 @@ impl Cells {
     }
 
     pub fn restart(&mut self, kills: bool) {
-        let signal = if kills { "-KILL" } else { "-TERM" };
-        assert!(
-            std::process::Command::new("kill")
-                .args([signal, &self.main.pid().to_string()])
-                .status()
-                .unwrap()
-                .success()
-        );
+        self.main.signal(if kills { Signal::KILL } else { Signal::TERM });
         self.main.wait();
         let flags = ["--http-addr", &self.main.http, "--admin-addr", &self.main.admin];
         (self.main, self.connection) = (start_server(&flags, &self.scratch.path().join("main")), None);

@@ -10,7 +10,7 @@ use crate::torture::kill::settle;
 use crate::torture::ledger::Ledger;
 use crate::torture::load::{Client, Load, SCHEMA, assert_healthy};
 use crate::torture::rng::{Rng, number_from_environment};
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::Signal;
 use skein_model::version::next;
 use skein_testkit::or_skip;
 use std::net::TcpListener;
@@ -138,11 +138,6 @@ impl Cell {
         within(|| (ask(door, "GET", "/table/0x2?key=none", &[], b"").status == 404).then_some(()));
     }
 
-    fn signal(&self, peer: usize, signal: Signal) {
-        let pid = Pid::from_raw(self.server(peer).pid() as i32).unwrap();
-        kill_process(pid, signal).unwrap();
-    }
-
     fn begin(&mut self, peer: usize, fault: Fault) {
         match fault {
             Fault::Kill | Fault::RollBack => self.peers[peer].take().unwrap().kill(),
@@ -152,7 +147,7 @@ impl Cell {
                 server.kill();
             }
             Fault::Restart | Fault::Upgrade => self.peers[peer].take().unwrap().stop(),
-            Fault::Pause => self.signal(peer, Signal::STOP),
+            Fault::Pause => self.server(peer).signal(Signal::STOP),
             Fault::CutOff => self.nets.as_ref().unwrap().cut(peer, true),
             Fault::Deaf(other) => self.nets.as_ref().unwrap().lose(peer, other, true),
         }
@@ -169,7 +164,7 @@ impl Cell {
                 self.boot(peer);
                 within(|| self.server(peer).is_finalized().then_some(()));
             }
-            Fault::Pause => self.signal(peer, Signal::CONT),
+            Fault::Pause => self.server(peer).signal(Signal::CONT),
             Fault::CutOff => self.nets.as_ref().unwrap().cut(peer, false),
             Fault::Deaf(other) => self.nets.as_ref().unwrap().lose(peer, other, false),
         }

@@ -340,9 +340,7 @@ pub struct HeldSyncs {
 impl HeldSyncs {
     /// Returns once a sync is waiting.
     pub async fn reached(&self) {
-        while self.reached.load(Ordering::SeqCst) == 0 {
-            tokio::time::sleep(Duration::from_millis(1)).await;
-        }
+        until("a sync is blocked", || self.reached.load(Ordering::SeqCst) != 0).await;
     }
 
     /// Unblocks all current and future syncs.

@@ -5,10 +5,15 @@ use super::*;
 /// Appends an entry and writes it inline. Returns the result, and the thread that ran the callback.
 fn append_here(group: &GroupLog, index: u64) -> (Result<(), LogError>, std::thread::ThreadId) {
     let (sender, receiver) = mpsc::channel();
-    let turn = group.turn().unwrap();
+    // Keep the first permit that is granted. Dropping one unused could wake the writer thread.
+    let mut turn = None;
+    eventually("ending the previous round", || {
+        turn = group.turn();
+        turn.is_some()
+    });
     let done: Done = Box::new(move |result| sender.send((result, std::thread::current().id())).unwrap());
     group.append(vec![(index, Bytes::from_static(b"here"))], done).unwrap();
-    turn.take();
+    turn.unwrap().take();
     receiver.try_recv().expect("it is told before the turn is over")
 }
 
@@ -51,7 +56,6 @@ fn damage_to_the_last_entry_of_a_turn_is_noticed_once_the_log_has_been_idle() {
     // Run twice, to check that the writer is woken from the sleep that follows the first durability
     // mark.
     for (index, last_sequence) in [(1, 2), (2, 4)] {
-        eventually("ending the round", || log.group(1).turn().is_some());
         append_here(&log.group(1), index).0.unwrap();
         eventually("writing a mark", || Log::verify(&disk.killed()).unwrap().last_sequence == last_sequence);
     }

@@ -49,6 +49,7 @@ impl Cohort {
                 live: found.live,
                 ttl: found.ttl,
                 origin: found.origin,
+                ends_local_value: false,
             });
             let command = Command::ExtendTtl { op: Box::new(op.clone()), version, observed };
             let submitted = self.submit(&leadership, command, deadline)?;

@@ -328,7 +328,7 @@ impl<'a> LookUp<'a> {
                 observed.changes.insert(position, Changed::of(patch, old, ends.is_some(), &mut self.budget)?);
                 let (time, live) = (stored.as_ref().map_or(TxClock::ZERO, |it| it.time), old.is_some());
                 let time = latest_possible(rows, time, live, op, tx.condition);
-                changed_rows.insert(position, Latest { time, live, ttl, origin: None });
+                changed_rows.insert(position, Latest { time, live, ttl, ..Latest::default() });
             }
             if let Some(state) = indexed {
                 let (max, changed) = (self.cohort.entry_bytes_max(), observed.changes.get(&position));
@@ -350,11 +350,9 @@ impl<'a> LookUp<'a> {
             observed.rows.reserve_exact(tx.ops.len());
             for (position, op) in tx.ops.iter().enumerate() {
                 self.position = position;
-                let latest = changed_rows.get(&position).map_or_else(|| self.latest(op), |it| Ok(*it))?;
+                let mut latest = changed_rows.get(&position).map_or_else(|| self.latest(op), |it| Ok(*it))?;
+                self.look_up_conflict(op, &mut latest, observed)?;
                 observed.rows.push(latest);
-                if self.is_repeated_copy(op, latest)? {
-                    observed.repeated.insert(position);
-                }
             }
         }
         Ok(())
@@ -407,18 +405,38 @@ impl<'a> LookUp<'a> {
             check_not_forgotten(rows, op)?;
             return Ok(Latest::default());
         }
-        Ok(Latest { time, live: latest.live, ttl: latest.ttl, origin: latest.origin })
+        Ok(Latest {
+            time,
+            live: latest.live,
+            ttl: latest.ttl,
+            origin: latest.origin,
+            ends_local_value: false,
+        })
     }
 
-    /// Whether the operation is a duplicate of a replicated write that has since been superseded. A
-    /// full sync and the replication link may both deliver the same write.
-    fn is_repeated_copy(&mut self, op: &RowOp, latest: Latest) -> Result<bool, LookUpError> {
-        let ([Expect::Precedes(rules)], Some(origin)) = (&op.expect[..], op.origin) else { return Ok(false) };
-        if !rules.lists_conflict || Origin::of(latest.origin, latest.time, |_| rules.home) < origin {
-            return Ok(false);
+    /// If the operation is a replicated write that loses to `latest`, looks up whether the two
+    /// conflict. A full sync and the replication link may both deliver the same write.
+    fn look_up_conflict(
+        &mut self,
+        op: &RowOp,
+        latest: &mut Latest,
+        observed: &mut Observed,
+    ) -> Result<(), LookUpError> {
+        let ([Expect::Precedes(rules)], Some(origin)) = (&op.expect[..], op.origin) else { return Ok(()) };
+        let winner = Origin::of(latest.origin, latest.time, |_| rules.home);
+        if !rules.lists_conflict || winner < origin {
+            return Ok(());
         }
         self.charge_row(0)?;
-        Ok(self.request.rows.has_had(op.table, &op.key, origin).map_err(|e| self.cohort.rows_error(e))?)
+        let rows = self.request.rows;
+        let applied_at =
+            |origin| rows.first_applied_at(op.table, &op.key, origin).map_err(|e| self.cohort.rows_error(e));
+        if applied_at(origin)?.is_some() {
+            observed.repeated.insert(self.position);
+        } else if !latest.live && !Origin::is_local(latest.origin) {
+            latest.ends_local_value = applied_at(winner)? == Some(winner.time);
+        }
+        Ok(())
     }
 
     fn charge_row(&mut self, bytes: usize) -> Result<(), OverBudget> {

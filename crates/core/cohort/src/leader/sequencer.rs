@@ -402,7 +402,7 @@ impl Sequencer {
         proposed.rows.extend_from_slice(&rows);
         proposed.transactions.push(tx.id.clone());
         for (row, (position, op)) in rows.into_iter().zip(written()) {
-            let latest = Latest::written(time, op.op != WriteOp::Delete, &kept_ttls.info(position, op, tx));
+            let latest = Latest::written_by(op, time, &kept_ttls.info(position, op, tx));
             let indexed = index_keys.remove(&position).map(|index_keys| (row.clone(), index_keys));
             self.remember(row, latest, values.get(&position));
             self.index_keys.extend(indexed);

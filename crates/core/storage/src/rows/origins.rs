@@ -38,8 +38,14 @@ pub struct IndexEntry<'a> {
 }
 
 impl Rows {
-    /// Whether the row has had a version with this origin within the period that the index covers.
-    pub fn has_had(&self, table: TableId, key: &[u8], origin: Origin) -> Result<bool, RowsError> {
+    /// The timestamp of the row's first version with this origin, within the period that the index
+    /// covers. It equals the origin's timestamp if a client of this cell wrote the version.
+    pub fn first_applied_at(
+        &self,
+        table: TableId,
+        key: &[u8],
+        origin: Origin,
+    ) -> Result<Option<TxClock>, RowsError> {
         let (view, mut out) = (self.engine().view()?, BytesMut::new());
         let mut stored = |time, table, key| IndexEntry { origin, time, table, key }.put(&mut out);
         let (mut time, end) = (TxClock::ZERO, stored(TxClock::MAX, table, key));
@@ -48,9 +54,9 @@ impl Rows {
         loop {
             let wanted = stored(time, table, key);
             let mut entries = view.range(Keyspace::Tx, Bound::Included(&wanted), Bound::Excluded(&end));
-            let Some((found, _)) = entries.next().transpose()? else { return Ok(false) };
+            let Some((found, _)) = entries.next().transpose()? else { return Ok(None) };
             if found == wanted {
-                return Ok(true);
+                return Ok(Some(time));
             }
             time = IndexEntry::of_stored(&found).map_or(TxClock::MAX, |it| it.time.max(time.next()));
         }

@@ -64,6 +64,27 @@ async fn the_later_write_wins_and_the_other_one_is_listed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_write_that_loses_to_an_expired_value_is_listed() {
+    let world = World::open(&[1, 1]).await;
+    let [ams, nyc] = [0, 1].map(|at| &world.cells[at]);
+    world.join("7d").await;
+    world.cut(0, 1, true);
+    let lost = world::put(nyc, CARTS, "k", Some("1")).await.unwrap();
+    eventually("the clocks pass it", async || lost < ams.now()).await;
+    let put = RowOp::new(CARTS, "k".into(), WriteOp::Update(json("2")));
+    let won = world::write(ams, vec![RowOp { ttl: Some(Ttl::fixed(1)), ..put }]).await.unwrap();
+    for (_, cohort) in ams.monitor().replicas() {
+        eventually("the value is deleted", async || !cohort.rows().latest(CARTS, b"k").unwrap().live).await;
+    }
+    world.mend_one_way(0, 1);
+    eventually("the conflict is listed", async || !rows(ams, CONFLICTS).await.is_empty()).await;
+    let [(key, value)] = &rows(ams, CONFLICTS).await[..] else { panic!("there is one conflict") };
+    let conflict = Conflict::decode(key, value.clone()).unwrap();
+    assert_eq!((conflict.winner.time, conflict.loser.time), (won, lost));
+    world.close().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_writer_that_was_taken_over_replaces_its_divergent_writes_and_gets_its_range_back() {
     let world = World::open(&[2, 2]).await;
     let [ams, nyc] = [0, 1].map(|at| &world.cells[at]);

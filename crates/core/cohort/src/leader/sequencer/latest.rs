@@ -15,12 +15,24 @@ pub struct Latest {
     pub ttl: Option<Ttl>,
     /// The version's stored [origin](VersionInfo::origin).
     pub origin: Option<Origin>,
+    /// Whether the version is the tombstone of an expired value that a client of this cell wrote.
+    /// Its stored origin looks like a replicated write's. A lookup sets this flag only if the
+    /// operation may conflict with the version.
+    pub ends_local_value: bool,
 }
 
 impl Latest {
     /// Describes a version written at the given timestamp.
     pub(crate) fn written(time: TxClock, live: bool, info: &VersionInfo) -> Latest {
-        Latest { time, live, ttl: info.absolute_ttl(time).filter(|_| live), origin: info.origin }
+        let ttl = info.absolute_ttl(time).filter(|_| live);
+        Latest { time, live, ttl, origin: info.origin, ends_local_value: false }
+    }
+
+    /// Describes the version that an operation writes at the given timestamp.
+    pub(super) fn written_by(op: &RowOp, time: TxClock, info: &VersionInfo) -> Latest {
+        // Only a local version has the same timestamp as its origin.
+        let ends_local_value = matches!((&op.expect[..], op.origin), ([Expect::Expired(version)], Some(it)) if it.time == *version);
+        Latest { ends_local_value, ..Latest::written(time, op.op != WriteOp::Delete, info) }
     }
 
     /// When the value expires, if ever.
@@ -83,7 +95,8 @@ impl Latest {
         };
         let (winner, loser) = (self.copied(rules)?, op.origin?);
         let agree = winner == loser || (!self.live && op.op == WriteOp::Delete);
-        (Origin::is_local(self.origin) && !agree).then(|| {
+        let is_local = Origin::is_local(self.origin) || self.ends_local_value;
+        (is_local && !agree).then(|| {
             let (key, value) = Conflict { table: op.table, key: op.key.clone(), winner, loser }.encode();
             let info = VersionInfo { ttl: Some(Conflict::LISTED), ..VersionInfo::default() };
             Write { table: CONFLICTS, key, value: Some(value), info }
@@ -147,7 +160,7 @@ mod tests {
     #[test]
     fn the_later_time_wins_then_the_greater_site_then_the_deletion() {
         for origin in [None, Some(Origin::here(HOME))] {
-            let local = Latest { time: TxClock(10), live: true, ttl: None, origin };
+            let local = Latest { time: TxClock(10), live: true, origin, ..Latest::default() };
             assert_eq!(meets(local, (11, 1), true), (true, false));
             assert_eq!(meets(local, (9, 9), false), (false, true));
             assert_eq!(meets(local, (10, 6), true), (true, false));
@@ -158,9 +171,34 @@ mod tests {
     }
 
     #[test]
+    fn a_local_value_still_conflicts_after_it_has_expired() {
+        let origin = Some(Origin { time: TxClock(10), site: HOME });
+        let tombstone = |expect| {
+            let op = RowOp { origin, expect, ..RowOp::new(TableId(1), "k".into(), WriteOp::Delete) };
+            Latest::written_by(&op, TxClock(50), &op.info(None))
+        };
+        let expired = |version| tombstone(vec![Expect::Expired(TxClock(version))]);
+        assert_eq!(meets(expired(10), (9, 3), true), (false, true));
+        assert_eq!(meets(expired(10), (9, 3), false), (false, false));
+        // After a rollback, the cell cannot tell what the authors of its recovered writes had seen.
+        assert_eq!(meets(expired(20), (9, 3), true), (false, false));
+        assert_eq!(meets(tombstone(Vec::new()), (9, 3), true), (false, false));
+    }
+
+    #[test]
+    fn a_hot_row_caches_only_the_origins_of_recent_entries() {
+        let mut row = ProposedRow::default();
+        for sequence in 3..100 {
+            let origin = Some(Origin { time: TxClock(sequence), site: SiteId(2) });
+            row.replace(Latest { origin, ..Latest::default() }, sequence, sequence - 3);
+        }
+        assert_eq!(Vec::from_iter(row.replaced.iter().map(|it| it.0)), [97, 98]);
+    }
+
+    #[test]
     fn a_copy_competes_with_its_origin_and_not_with_its_time_here() {
         let origin = Some(Origin { time: TxClock(10), site: SiteId(2) });
-        let copy = Latest { time: TxClock(50), live: false, ttl: None, origin };
+        let copy = Latest { time: TxClock(50), live: false, origin, ..Latest::default() };
         assert_eq!(meets(copy, (11, 3), true), (true, false));
         assert_eq!(meets(copy, (10, 2), true), (false, false));
         assert_eq!(meets(copy, (9, 3), true), (false, false), "the winner's cell lists the conflict");

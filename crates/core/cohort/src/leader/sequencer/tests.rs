@@ -141,7 +141,7 @@ fn a_hot_key_pipelines_over_entries_that_are_not_applied() {
 #[test]
 fn nothing_of_a_refused_batch_is_in_the_entry() {
     let mut b = Bench::new();
-    let live = Latest { time: TxClock(5), live: true, ttl: None, origin: None };
+    let live = Latest { time: TxClock(5), live: true, ..Latest::default() };
     let tx = b.tx(vec![row("a", WriteOp::Update(value("1"))), row("b", WriteOp::Create(value("2")))]);
     let seen = Observed { sequence: 0, rows: vec![Latest::default(), live], ..Observed::default() };
     assert_eq!(refused(&b.write(&tx, &seen)), Refusal::Collision { op: 1 });
@@ -154,8 +154,8 @@ fn a_stale_batch_reports_the_latest_time_over_all_its_rows() {
     let mut tx = b.tx(vec![row("a", WriteOp::Hold), row("b", WriteOp::Delete)]);
     tx.condition = Some(TxClock(10));
     let rows = vec![
-        Latest { time: TxClock(11), live: true, ttl: None, origin: None },
-        Latest { time: TxClock(12), live: false, ttl: None, origin: None },
+        Latest { time: TxClock(11), live: true, ..Latest::default() },
+        Latest { time: TxClock(12), live: false, ..Latest::default() },
     ];
     let verdict = b.write(&tx, &Observed { sequence: 0, rows, ..Observed::default() });
     assert_eq!(refused(&verdict), Refusal::Stale { op: 0, latest: TxClock(12) });
@@ -178,7 +178,7 @@ fn a_time_lies_after_the_condition_and_after_every_row() {
     tx.condition = Some(TxClock(WALL + 500));
     let seen = Observed {
         sequence: 0,
-        rows: vec![Latest { time: TxClock(WALL + 400), live: true, ttl: None, origin: None }],
+        rows: vec![Latest { time: TxClock(WALL + 400), live: true, ..Latest::default() }],
         ..Observed::default()
     };
     assert_eq!(committed(&b.write(&tx, &seen)), TxClock(WALL + 501));
@@ -203,7 +203,7 @@ fn a_refusal_under_a_clients_id_is_recorded() {
     tx.id_from_client = true;
     let seen = Observed {
         sequence: 0,
-        rows: vec![Latest { time: TxClock(3), live: true, ttl: None, origin: None }],
+        rows: vec![Latest { time: TxClock(3), live: true, ..Latest::default() }],
         ..Observed::default()
     };
     let verdict = b.write(&tx, &seen);
@@ -255,7 +255,7 @@ fn expectations_are_judged_with_the_conditions() {
     tx.ops[0].expect = vec![Expect::Live];
     let missing = Observed {
         sequence: 0,
-        rows: vec![Latest { time: TxClock(9), live: false, ttl: None, origin: None }],
+        rows: vec![Latest { time: TxClock(9), live: false, ..Latest::default() }],
         ..Observed::default()
     };
     assert_eq!(refused(&b.write(&tx, &missing)), Refusal::Stale { op: 0, latest: TxClock(9) });
@@ -314,7 +314,7 @@ proptest! {
                     for (r, op) in &step.ops {
                         prop_assert!(serial.get(r).is_none_or(|l| l.time < time));
                         if *op != 1 {
-                            serial.insert(*r, Latest { time, live: *op != 3, ttl: None, origin: None });
+                            serial.insert(*r, Latest { time, live: *op != 3, ..Latest::default() });
                         }
                     }
                 }
@@ -335,7 +335,7 @@ fn the_refusal_of_a_transaction_that_may_come_again_is_recorded() {
     let mut b = Bench::new();
     let live = Observed {
         sequence: 0,
-        rows: vec![Latest { time: TxClock(5), live: true, ttl: None, origin: None }],
+        rows: vec![Latest { time: TxClock(5), live: true, ..Latest::default() }],
         ..Observed::default()
     };
     let tx = b.tx(vec![row("a", WriteOp::Create(value("1")))]);
@@ -345,7 +345,7 @@ fn the_refusal_of_a_transaction_that_may_come_again_is_recorded() {
     // The duplicate arrives after the row has been deleted.
     let gone = Observed {
         sequence: 1,
-        rows: vec![Latest { time: TxClock(6), live: false, ttl: None, origin: None }],
+        rows: vec![Latest { time: TxClock(6), live: false, ..Latest::default() }],
         ..Observed::default()
     };
     assert_eq!(b.sequencer.write(|_, _| unreachable!("it was refused"), &tx, true, 0, &gone), verdict);

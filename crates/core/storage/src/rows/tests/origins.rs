@@ -48,10 +48,14 @@ fn the_index_has_the_versions_of_a_site_by_origin_and_tells_what_it_has_lost() {
     rows.apply(changes).unwrap();
     let row = |key: &str, time| (key.as_bytes().to_vec(), time);
     assert_eq!(indexed(&rows, 0).unwrap(), [row("b", 20), row("a", 10), row("a", 50)]);
-    let has_had =
-        |key: &str, time| rows.has_had(TABLES[1], key.as_bytes(), from(time, SITE).unwrap()).unwrap();
-    assert_eq!([has_had("b", 5), has_had("a", 10), has_had("a", 50)], [true; 3]);
-    assert_eq!([has_had("a", 5), has_had("c", 5), has_had("c", 15), has_had("b", 20)], [false; 4]);
+    let applied_at = |key: &str, time| {
+        rows.first_applied_at(TABLES[1], key.as_bytes(), from(time, SITE).unwrap()).unwrap()
+    };
+    assert_eq!(
+        [applied_at("b", 5), applied_at("a", 10), applied_at("a", 50)],
+        [20, 10, 50].map(|it| Some(TxClock(it)))
+    );
+    assert_eq!([applied_at("a", 5), applied_at("c", 5), applied_at("c", 15), applied_at("b", 20)], [None; 4]);
 
     let raise = |position, table, to| {
         let horizons = vec![(table, TxClock(to))];

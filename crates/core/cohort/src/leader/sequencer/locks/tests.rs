@@ -130,7 +130,7 @@ fn what_was_committed_before_it_was_prepared_here_is_not_written_a_second_time()
         tx(2, vec![op("a", WriteOp::Create(Value { content_type: ContentType::Json, bytes: Bytes::new() }))]);
     let live = Observed {
         sequence: 0,
-        rows: vec![Latest { time: TxClock(time.0 - 10), live: true, ttl: None, origin: None }],
+        rows: vec![Latest { time: TxClock(time.0 - 10), live: true, ..Latest::default() }],
         ..Observed::default()
     };
     let issue = |sequence, after| locked(&b.clock).issue(sequence, WALL, after);

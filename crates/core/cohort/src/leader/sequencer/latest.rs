@@ -31,7 +31,7 @@ impl Latest {
     /// Describes the version that an operation writes at the given timestamp.
     pub(super) fn written_by(op: &RowOp, time: TxClock, info: &VersionInfo) -> Latest {
         // Only a local version has the same timestamp as its origin.
-        let ends_local_value = matches!((&op.expect[..], op.origin), ([Expect::Expired(version)], Some(it)) if it.time == *version);
+        let ends_local_value = op.origin.is_some_and(|it| op.expect == [Expect::Expired(it.time)]);
         Latest { ends_local_value, ..Latest::written(time, op.op != WriteOp::Delete, info) }
     }
 

@@ -57,7 +57,7 @@ pub use ids::{CellId, HostId, PeerKey, RaftGroupId, ReplicaId, SiteId, StoreId, 
 pub use key_range::{KeyRange, Order};
 pub use lock::{locked, read_locked, write_locked};
 pub use number::NumberError;
-pub use origin::{Conflict, Origin, Precedes};
+pub use origin::{Conflict, LosingWrite, Origin, Precedes};
 pub use patch::{Patch, PatchFault};
 pub use row::{Slice, SliceError, row_hash};
 pub use schema::{

@@ -6,7 +6,7 @@
 //! design.
 
 use crate::anchor::place;
-use crate::system_tables::CONFLICTS;
+use crate::system_tables::{CONFLICTS, LOSING_WRITES};
 use crate::{ContentType, SiteId, TableId, Ttl, TxClock, Value, row_hash};
 use bytes::{Buf, BufMut, Bytes};
 use serde::{Deserialize, Serialize};
@@ -77,6 +77,43 @@ pub struct Precedes {
     /// Whether to fail if the row may have had a later deletion whose tombstone has since been
     /// removed.
     pub needs_history: bool,
+}
+
+/// Identifies the row of a replicated write that arrived after a later version of that row.
+///
+/// No reader sees such a write. The cell keeps it nevertheless, because its watermark promises all
+/// of a site's writes to the cells that it relays them to.
+///
+/// ```text
+/// key: | table u64 be | key length u16 be | row's key | placement |
+/// ```
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct LosingWrite<'a> {
+    /// The row's table.
+    pub table: TableId,
+    /// The row's key.
+    pub key: &'a [u8],
+}
+
+impl<'a> LosingWrite<'a> {
+    /// The maximum number of bytes that [`LosingWrite::encode`] adds to the row's key.
+    pub const OVERHEAD_BYTES_MAX: usize = 8 + 2 + 3 + 4;
+
+    /// Encodes the key in [`LOSING_WRITES`], which has the same hash as the row.
+    pub fn encode(self) -> Bytes {
+        let key =
+            [&self.table.0.to_be_bytes()[..], &(self.key.len() as u16).to_be_bytes(), self.key].concat();
+        place(LOSING_WRITES, key, row_hash(self.table, self.key))
+    }
+
+    /// Decodes the key of a write. Returns `None` unless it is a valid key in [`LOSING_WRITES`].
+    pub fn of(table: TableId, mut key: &'a [u8]) -> Option<LosingWrite<'a>> {
+        if table != LOSING_WRITES {
+            return None;
+        }
+        let (table, length) = (TableId(key.try_get_u64().ok()?), key.try_get_u16().ok()?);
+        Some(LosingWrite { table, key: key.get(..length.into())? })
+    }
 }
 
 /// A write conflict: two cells wrote the same row before either had received the other's write.
@@ -153,6 +190,16 @@ mod tests {
             prop_assert_eq!(row_hash(CONFLICTS, &key), row_hash(conflict.table, &conflict.key));
             prop_assert_eq!(conflict.loser.to_string().parse(), Ok(conflict.loser));
             prop_assert_eq!(Conflict::decode(&key, value.bytes), Some(conflict));
+        }
+
+        #[test]
+        fn a_losing_write_has_the_hash_of_its_row_and_reads_back(table: u64, key: Vec<u8>) {
+            let loser = LosingWrite { table: TableId(table), key: &key };
+            let encoded = loser.encode();
+            prop_assert!(encoded.len() <= key.len() + LosingWrite::OVERHEAD_BYTES_MAX);
+            prop_assert_eq!(row_hash(LOSING_WRITES, &encoded), row_hash(loser.table, &key));
+            prop_assert_eq!(LosingWrite::of(LOSING_WRITES, &encoded), Some(loser));
+            prop_assert_eq!(LosingWrite::of(CONFLICTS, &encoded), None);
         }
     }
 }

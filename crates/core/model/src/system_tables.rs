@@ -64,6 +64,9 @@ system_tables! {
     /// A virtual table without rows. A tombstone with an [origin](crate::Origin) is retained for
     /// other cells until this table's horizon has passed it, in addition to that of its own table.
     REPLICATED_TOMBSTONES = 19,
+    /// The [losing writes](crate::LosingWrite) in log entries. The store adds them to the origin
+    /// index instead of creating rows.
+    LOSING_WRITES = 20,
     /// The large-value chunks for table 0. The chunk tables for other tables follow.
     FIRST_CHUNKS = 0x4000_0000,
     /// The first table of index entries. Index tables extend to the last reserved ID.

@@ -4,7 +4,6 @@
 
 use super::Cohort;
 use crate::leader::proposer::Command;
-use crate::leader::sequencer::Latest;
 use crate::replica::shared::Reply;
 use crate::rules::error::RequestError;
 use bytes::Bytes;
@@ -44,13 +43,7 @@ impl Cohort {
             if !is_due || found.time != version {
                 return Ok(());
             }
-            observed.rows.push(Latest {
-                time: found.time,
-                live: found.live,
-                ttl: found.ttl,
-                origin: found.origin,
-                ends_local_value: false,
-            });
+            observed.rows.push(found.into());
             let command = Command::ExtendTtl { op: Box::new(op.clone()), version, observed };
             let submitted = self.submit(&leadership, command, deadline)?;
             match self.answer(submitted, deadline, &TxId::from_be_bytes(&[])).await? {

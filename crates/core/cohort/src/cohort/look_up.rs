@@ -405,17 +405,12 @@ impl<'a> LookUp<'a> {
             check_not_forgotten(rows, op)?;
             return Ok(Latest::default());
         }
-        Ok(Latest {
-            time,
-            live: latest.live,
-            ttl: latest.ttl,
-            origin: latest.origin,
-            ends_local_value: false,
-        })
+        Ok(Latest { time, ..latest.into() })
     }
 
-    /// If the operation is a replicated write that loses to `latest`, looks up whether the two
-    /// conflict. A full sync and the replication link may both deliver the same write.
+    /// If the operation is a replicated write that loses to `latest`, looks up whether it is a
+    /// duplicate, and whether the two conflict. A full sync and the replication link may both
+    /// deliver the same write.
     fn look_up_conflict(
         &mut self,
         op: &RowOp,
@@ -424,17 +419,18 @@ impl<'a> LookUp<'a> {
     ) -> Result<(), LookUpError> {
         let ([Expect::Precedes(rules)], Some(origin)) = (&op.expect[..], op.origin) else { return Ok(()) };
         let winner = Origin::of(latest.origin, latest.time, |_| rules.home);
-        if !rules.lists_conflict || winner < origin {
+        if winner < origin {
             return Ok(());
         }
         self.charge_row(0)?;
         let rows = self.request.rows;
-        let applied_at =
-            |origin| rows.first_applied_at(op.table, &op.key, origin).map_err(|e| self.cohort.rows_error(e));
-        if applied_at(origin)?.is_some() {
+        let received_at =
+            |origin| rows.first_received_at(op.table, &op.key, origin).map_err(|e| self.cohort.rows_error(e));
+        let may_conflict = rules.lists_conflict && op.op != WriteOp::Delete;
+        if received_at(origin)?.is_some() {
             observed.repeated.insert(self.position);
-        } else if !latest.live && !Origin::is_local(latest.origin) {
-            latest.ends_local_value = applied_at(winner)? == Some(winner.time);
+        } else if may_conflict && !latest.live && !Origin::is_local(latest.origin) {
+            latest.ends_local_value = received_at(winner)? == Some(winner.time);
         }
         Ok(())
     }

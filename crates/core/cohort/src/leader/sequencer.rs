@@ -60,7 +60,7 @@ pub struct Observed {
     /// The transaction's operations on indexed tables.
     pub indexed: Vec<Indexed>,
     /// The positions of replicated writes that had already been received as of `sequence`. If such
-    /// a duplicate loses to another version, it does not count as a conflict.
+    /// a duplicate loses to another version, nothing is recorded.
     pub repeated: BTreeSet<usize>,
 }
 
@@ -402,7 +402,7 @@ impl Sequencer {
         proposed.rows.extend_from_slice(&rows);
         proposed.transactions.push(tx.id.clone());
         for (row, (position, op)) in rows.into_iter().zip(written()) {
-            let latest = Latest::written_by(op, time, &kept_ttls.info(position, op, tx));
+            let latest = Latest::written(time, op.op != WriteOp::Delete, &kept_ttls.info(position, op, tx));
             let indexed = index_keys.remove(&position).map(|index_keys| (row.clone(), index_keys));
             self.remember(row, latest, values.get(&position));
             self.index_keys.extend(indexed);
@@ -491,9 +491,10 @@ impl Sequencer {
     /// Returns the latest version of an operation's row, and the entry that proposed it (0 if the
     /// version came from the lookup).
     fn latest(&self, position: usize, op: &RowOp, observed: &Observed) -> (Latest, u64) {
+        let stored = observed.rows.get(position).copied().unwrap_or_default();
         match self.rows.get(&(op.table, op.key.clone())) {
-            Some(row) if observed.sequence < row.sequence => (row.latest, row.sequence),
-            _ => (observed.rows.get(position).copied().unwrap_or_default(), 0),
+            Some(row) if observed.sequence < row.sequence => (row.latest.following(stored), row.sequence),
+            _ => (stored, 0),
         }
     }
 
@@ -520,7 +521,7 @@ impl Sequencer {
             judged = self.judge(tx, observed, at);
             time = Some(at);
         }
-        let Judged { refusal, latest: after, newest_entry, mut skipped, conflicts, .. } = judged;
+        let Judged { refusal, latest: after, newest_entry, mut skipped, losers, .. } = judged;
         let refused = |refusal| Stop::Refused { refusal, newest_entry };
         if let Some(refusal) = refusal {
             return Err(refused(refusal));
@@ -543,7 +544,7 @@ impl Sequencer {
             }
         }
         let mut plan =
-            Plan { time, after, skipped, values, added: conflicts, index_keys: BTreeMap::new(), kept_ttls };
+            Plan { time, after, skipped, values, added: losers, index_keys: BTreeMap::new(), kept_ttls };
         self.add_index_rows(&mut plan, tx, observed, newest_entry, time.filter(|_| commits), &mut budget)
             .map(|()| plan)
     }
@@ -571,11 +572,11 @@ impl Sequencer {
             let (collides, is_stale) = stored.refuses(op, tx.condition, at);
             if op.or_skip && (collides || is_stale) {
                 judged.skipped.insert(position);
-                let is_repeated = || {
-                    observed.repeated.contains(&position)
-                        || self.rows.get(&(op.table, op.key.clone())).is_some_and(|row| row.has_received(op))
-                };
-                judged.conflicts.extend(stored.conflict(op).filter(|_| !is_repeated()));
+                let is_repeated = observed.repeated.contains(&position)
+                    || self.rows.get(&(op.table, op.key.clone())).is_some_and(|row| row.has_received(op));
+                if !is_repeated {
+                    judged.losers.extend(stored.records_of_loser(op));
+                }
                 continue;
             }
             if collides {
@@ -635,8 +636,8 @@ struct Judged {
     ends: bool,
     /// The operations that are skipped.
     skipped: BTreeSet<usize>,
-    /// The conflict records of operations that lost a conflict.
-    conflicts: Vec<Write>,
+    /// The [records](Latest::records_of_loser) of replicated writes that lost to later versions.
+    losers: Vec<Write>,
 }
 
 /// The writes of a transaction whose conditions hold.

@@ -4,7 +4,7 @@
 use super::codec::{self, TxOutcome, TxRecord};
 use super::extract::RawEntry;
 use super::garbage::{Additions, Superseded, lock};
-use super::origins::{IndexEntry, PRESENT};
+use super::origins::{INDEX, IndexEntry, LOSER, PRESENT};
 use super::retention::Raise;
 use super::{Rows, RowsError, compression, meta};
 use crate::engine::{BlobRef, Keyspace, VALUE_PREFIX_BYTES, ValuePrefix, View, Wait, WriteBatch};
@@ -12,7 +12,9 @@ use bytes::{Bytes, BytesMut};
 use hashbrown::HashTable;
 use hashbrown::hash_table::Entry;
 use skein_model::probe::{self, Probe};
-use skein_model::{Marker, Origin, SiteId, TableId, TxClock, TxId, Value, VersionInfo, write_locked};
+use skein_model::{
+    LosingWrite, Marker, Origin, SiteId, TableId, TxClock, TxId, Value, VersionInfo, write_locked,
+};
 use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::atomic::Ordering;
@@ -175,9 +177,19 @@ impl Rows {
             }
             if write.info.origin.is_some() {
                 let origin = Origin::of(write.info.origin, time, |_| SiteId::UNKNOWN);
-                let key = IndexEntry { origin, time, table: write.table, key: write.key }.put(&mut out);
-                garbage.add(Superseded::outcome(&key, &PRESENT, time));
-                batch.push(Keyspace::Tx, key, PRESENT);
+                let loser = LosingWrite::of(write.table, write.key);
+                let (table, key) = loser.map_or((write.table, write.key), |it| (it.table, it.key));
+                let mut put = |kind, value: Bytes| {
+                    let key = IndexEntry { origin, time, table, key }.put(kind, &mut out);
+                    garbage.add(Superseded::outcome(&key, &value, time));
+                    batch.push(Keyspace::Tx, key, value);
+                };
+                put(INDEX, PRESENT);
+                if loser.is_some() {
+                    put(LOSER, codec::encode_version(time, write.value, &write.info, &mut BytesMut::new()));
+                    latest = latest.max(Some(time));
+                    continue;
+                }
             }
             let row =
                 self.row_of(codec::put_head_key(write.table, write.key, &mut out), &mut rows, &mut by_key)?;

@@ -186,7 +186,10 @@ fn is_entry(keyspace: Keyspace, key: &[u8], value: &[u8]) -> bool {
         Keyspace::Tx if key.first() == Some(&codec::ENDS) => {
             codec::split_end_key(key).is_some() && matches!(value.len(), 0 | 8)
         }
-        Keyspace::Tx if super::IndexEntry::of_stored(key).is_some() => value.len() == 1,
+        Keyspace::Tx if super::IndexEntry::of_stored(key).is_some() => match key[0] {
+            super::origins::LOSER => codec::decode_head(value).is_ok(),
+            _ => value.len() == 1,
+        },
         Keyspace::Tx => key.first() == Some(&1) && TxRecord::decode(value).is_ok(),
         Keyspace::Meta => key.first().is_some_and(|first| *first != ENGINE_KEY),
     }

@@ -5,8 +5,12 @@
 //! outcome, the entry is retained until it is older than the default horizon (garbage collection
 //! threshold).
 //!
+//! A [losing write](skein_model::LosingWrite) gets an entry too. It never becomes a version of its
+//! row, so it is stored under a second key, until the horizon of its table passes it.
+//!
 //! ```text
 //! | 03 | site u64 be | origin's time u64 be | version's time u64 be | table u64 be | key | -> | 00 |
+//! | 04 | the same fields |                              -> a losing write, encoded like a head
 //! ```
 
 use super::{Rows, RowsError};
@@ -17,6 +21,8 @@ use std::ops::Bound;
 
 /// The first byte of the stored keys.
 pub(super) const INDEX: u8 = 3;
+/// Replaces [`INDEX`] in the key of a losing write.
+pub(super) const LOSER: u8 = 4;
 /// The value stored in every entry. An empty value would represent a deletion.
 pub(super) const PRESENT: Bytes = Bytes::from_static(&[0]);
 
@@ -38,16 +44,17 @@ pub struct IndexEntry<'a> {
 }
 
 impl Rows {
-    /// The timestamp of the row's first version with this origin, within the period that the index
-    /// covers. It equals the origin's timestamp if a client of this cell wrote the version.
-    pub fn first_applied_at(
+    /// The timestamp at which a write to the row first arrived, whether it won or lost, within the
+    /// period that the index covers. It equals the origin's timestamp if a client of this cell made
+    /// the write.
+    pub fn first_received_at(
         &self,
         table: TableId,
         key: &[u8],
         origin: Origin,
     ) -> Result<Option<TxClock>, RowsError> {
         let (view, mut out) = (self.engine().view()?, BytesMut::new());
-        let mut stored = |time, table, key| IndexEntry { origin, time, table, key }.put(&mut out);
+        let mut stored = |time, table, key| IndexEntry { origin, time, table, key }.put(INDEX, &mut out);
         let (mut time, end) = (TxClock::ZERO, stored(TxClock::MAX, table, key));
         // Check every local timestamp for this origin, because rows with the same origin may have
         // been replicated at different times.
@@ -76,15 +83,17 @@ impl<'a> IndexEntry<'a> {
         Some(IndexEntry { origin, time: TxClock(number()?), table: TableId(number()?), key })
     }
 
-    /// Decodes a key from the `Tx` keyspace. Returns `None` if it is not an origin index key.
+    /// Decodes the key of an entry or of a losing write in the `Tx` keyspace. Returns `None` for
+    /// other keys.
     pub(super) fn of_stored(key: &'a [u8]) -> Option<IndexEntry<'a>> {
-        IndexEntry::decode(key.strip_prefix(&[INDEX])?)
+        let [INDEX | LOSER, key @ ..] = key else { return None };
+        IndexEntry::decode(key)
     }
 
-    /// The key in the keyspace `Tx`, allocated from `out`.
-    pub(super) fn put(&self, out: &mut BytesMut) -> Bytes {
+    /// The key in the keyspace `Tx`, allocated from `out`. `kind` is [`INDEX`] or [`LOSER`].
+    pub(super) fn put(&self, kind: u8, out: &mut BytesMut) -> Bytes {
         out.reserve(33 + self.key.len());
-        out.put_u8(INDEX);
+        out.put_u8(kind);
         for number in [self.origin.site.0, self.origin.time.0, self.time.0, self.table.0] {
             out.put_u64(number);
         }

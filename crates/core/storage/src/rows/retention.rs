@@ -5,6 +5,7 @@ use super::codec::{
     decode_stamp, decode_time, has_origin, made_at, split_end_key, split_head_key, split_past_key,
 };
 use super::garbage::{Recount, lock};
+use super::origins::{IndexEntry, LOSER};
 use crate::engine::{DropFilter, FilterUse, Keyspace};
 use skein_model::system_tables::REPLICATED_TOMBSTONES;
 use skein_model::{TableId, TableState, TxClock};
@@ -109,6 +110,8 @@ impl Horizons {
                 }
                 _ => false,
             },
+            Keyspace::Tx if key.first() == Some(&LOSER) => IndexEntry::of_stored(key)
+                .is_some_and(|it| it.time < self.default || it.time <= self.of(it.table)),
             Keyspace::Tx => made_at(key, value).is_some_and(|time| time < self.default),
             Keyspace::Meta => false,
         }

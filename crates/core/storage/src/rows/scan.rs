@@ -6,7 +6,7 @@
 //! at `until` are kept for as long as `until` is within the retention window.
 
 use super::codec::{self, DecodeError};
-use super::origins::{INDEX, IndexEntry};
+use super::origins::{INDEX, IndexEntry, LOSER};
 use super::retention::is_forgotten_tombstone;
 use super::{Rows, RowsError, TxRecord, Version, decode_head, decode_past, head_at, past_at, version_at};
 use crate::engine::{BLOCK_BYTES_MAX, Keyspace, PartialEntry, PartialRange, ValuePrefix, View};
@@ -195,7 +195,7 @@ impl Rows {
         };
         let next = match spec.window.pick {
             _ if spec.table == OUTCOMES => chunk.outcomes(from),
-            _ if spec.table == ORIGINS => chunk.origins(from),
+            _ if spec.table == ORIGINS => chunk.origins(self, from),
             Pick::Latest => chunk.latest(from),
             Pick::Copied => chunk.copied(from),
             Pick::Between | Pick::Through | Pick::Incremental => chunk.versions(from),
@@ -400,7 +400,7 @@ impl<'a> ScanChunk<'a> {
     }
 
     /// Scans [`ORIGINS`].
-    fn origins(&mut self, from: &ScanPosition) -> Result<Option<ScanPosition>, RowsError> {
+    fn origins(&mut self, rows: &Rows, from: &ScanPosition) -> Result<Option<ScanPosition>, RowsError> {
         let first = [&[INDEX], &from.key[..]].concat();
         let end = self.spec.end.as_ref().map_or(vec![INDEX + 1], |end| [&[INDEX], &end[..]].concat());
         let view = self.view;
@@ -416,7 +416,16 @@ impl<'a> ScanChunk<'a> {
             if self.spec.window.until < time || !self.spec.slice.contains(table, key) {
                 continue;
             }
-            let version = version_at(view, table, key, time)?.filter(|version| version.time == time);
+            let mut version = version_at(view, table, key, time)?.filter(|version| version.time == time);
+            // The chunks of a large losing write may be gone once the horizon has passed it.
+            if version.is_none() && rows.horizon(table) < time {
+                let key = [&[LOSER], &stored[1..]].concat();
+                if let Some(loser) = view.get(Keyspace::Tx, &key)? {
+                    let entry =
+                        decode_head(&loser).map_err(|e| RowsError::undecodable(Keyspace::Tx, &key, e))?;
+                    version = Some(entry.into_version(time, &loser));
+                }
+            }
             self.yield_row(stored.slice(1..), version.unwrap_or(Version::deletion(TxClock::ZERO)));
         }
         Ok(None)

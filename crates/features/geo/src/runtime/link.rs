@@ -107,11 +107,7 @@ impl GeoLink<'_> {
         let own = self.run.home.site;
         let is_silent =
             |it: &&SiteId| (**it != own || planted::is(Bug::OwnWritesAgain)) && self.run.is_silent(**it);
-        // The source lacks any writes that lost a conflict to its own writes. Relayed writes are
-        // therefore accepted only up to a cut for which the source's own writes have already
-        // arrived here.
-        let has_own = !memory.is_busy && !state.is_rolled_back;
-        for site in group.sites.keys().filter(|_| has_own).filter(is_silent) {
+        for site in group.sites.keys().filter(|_| !state.is_rolled_back).filter(is_silent) {
             let progress = self.cell.progress_row(&group, ProgressKey::Site(*site), None).await?;
             let marks = state.marks.iter().map(|it| it.of(*site)).zip(self.after(&group, &progress));
             if let Some(until) = marks.filter(|(mark, after)| after < mark).map(|(mark, _)| mark).min() {

@@ -2,14 +2,14 @@
 #![allow(clippy::unwrap_used, reason = "a helper of a test that cannot go on says where")]
 
 mod checks;
+mod conflicts;
 mod copies;
 mod rollbacks;
 mod world;
 
 use skein_admin::Tables;
 use skein_cell::RequestError;
-use skein_model::system_tables::CONFLICTS;
-use skein_model::{Conflict, RowOp, Ttl, WriteOp};
+use skein_model::{RowOp, Ttl, WriteOp};
 use world::{CARTS, ORDERS, World, eventually, json, rows, soon};
 
 #[tokio::test(flavor = "multi_thread")]
@@ -38,49 +38,6 @@ async fn rows_from_before_and_after_the_group_reach_all_cells() {
         .await
         .unwrap();
     eventually("it expires", async || rows(nyc, ORDERS).await.len() == 8_998).await;
-    world.close().await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn the_later_write_wins_and_the_other_one_is_listed() {
-    let world = World::open(&[2, 1]).await;
-    let [ams, nyc] = [0, 1].map(|at| &world.cells[at]);
-    world.join("7d").await;
-    world.cut(0, 1, true);
-    let lost = world::put(nyc, CARTS, "k", Some("1")).await.unwrap();
-    eventually("the clocks pass it", async || lost < ams.now()).await;
-    world::put(ams, CARTS, "k", Some("2")).await.unwrap();
-    world.cut(0, 1, false);
-    world.become_equal().await;
-    assert_eq!(rows(nyc, CARTS).await, [("k".into(), "2".into())]);
-    eventually("the conflict is listed", async || !rows(ams, CONFLICTS).await.is_empty()).await;
-    let [(key, value)] = &rows(ams, CONFLICTS).await[..] else { panic!("there is one conflict") };
-    let conflict = Conflict::decode(key, value.clone()).unwrap();
-    assert_eq!(
-        (&conflict.key[..], conflict.loser.time, conflict.loser.site),
-        (&b"k"[..], lost, nyc.home().site)
-    );
-    world.close().await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_write_that_loses_to_an_expired_value_is_listed() {
-    let world = World::open(&[1, 1]).await;
-    let [ams, nyc] = [0, 1].map(|at| &world.cells[at]);
-    world.join("7d").await;
-    world.cut(0, 1, true);
-    let lost = world::put(nyc, CARTS, "k", Some("1")).await.unwrap();
-    eventually("the clocks pass it", async || lost < ams.now()).await;
-    let put = RowOp::new(CARTS, "k".into(), WriteOp::Update(json("2")));
-    let won = world::write(ams, vec![RowOp { ttl: Some(Ttl::fixed(1)), ..put }]).await.unwrap();
-    for (_, cohort) in ams.monitor().replicas() {
-        eventually("the value is deleted", async || !cohort.rows().latest(CARTS, b"k").unwrap().live).await;
-    }
-    world.mend_one_way(0, 1);
-    eventually("the conflict is listed", async || !rows(ams, CONFLICTS).await.is_empty()).await;
-    let [(key, value)] = &rows(ams, CONFLICTS).await[..] else { panic!("there is one conflict") };
-    let conflict = Conflict::decode(key, value.clone()).unwrap();
-    assert_eq!((conflict.winner.time, conflict.loser.time), (won, lost));
     world.close().await;
 }
 

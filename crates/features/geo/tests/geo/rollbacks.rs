@@ -1,15 +1,15 @@
 //! Tests rollbacks and restores after the relevant history has expired.
 
 use crate::world::{
-    CARTS, ORDERS, World, discard_tombstones, eventually, expire_history, json, large_value, put, rows, soon,
-    write,
+    CARTS, ORDERS, World, discard_tombstones, eventually, expire_history, json, large_value, put, reshard,
+    rows, soon, write,
 };
 use skein_admin::Tables;
 use skein_api::alerts::AlertKind;
 use skein_catalog::Command;
 use skein_catalog::geo::state::GeoChange;
 use skein_geo::Geo;
-use skein_model::{Cohort, Expect, HostId, RowOp, Ttl, TxClock, WriteOp};
+use skein_model::{Expect, RowOp, Ttl, TxClock, WriteOp};
 use skein_storage::engine::Keyspace;
 use skein_storage::rows::Rows;
 
@@ -191,12 +191,7 @@ async fn both_have(world: &World, keys: &[&str]) {
 async fn unreplicated_deletions_survive_resharding_and_a_forced_recovery() {
     let world = with_unreplicated_deletions().await;
     let ams = &world.cells[AMS];
-    let atlas = vec![Cohort::Settled { hosts: [HostId(1)].into() }; 4];
-    ams.admin().put_atlas(atlas, None, soon()).await.unwrap();
-    eventually("ams has four cohorts", async || {
-        ams.state().resharding.is_none() && ams.monitor().replicas().len() == 4
-    })
-    .await;
+    reshard(ams, 4).await;
     let change = GeoChange::RolledBack { lost: ams.now(), is_partial: true };
     ams.change_catalog(Command::Geo { group: "shop".into(), change }, soon()).await.unwrap();
     assert!(ams.group("shop").unwrap().rollback.is_some());

@@ -22,7 +22,7 @@ use tokio::time::{Instant, sleep};
 
 pub const ORDERS: TableId = TableId(1);
 pub const CARTS: TableId = TableId(2);
-const NAMES: [&str; 3] = ["ams", "nyc", "osl"];
+const NAMES: [&str; 4] = ["ams", "nyc", "osl", "syd"];
 const LARGE_BYTES: usize = 4096;
 
 #[derive(Default)]
@@ -189,6 +189,13 @@ impl World {
         }
     }
 
+    /// Cuts all links.
+    pub fn isolate_all(&self) {
+        for one in 0..self.cells.len() {
+            (0..one).for_each(|other| self.cut(one, other, true));
+        }
+    }
+
     /// Restores the link between two cells in one direction.
     pub fn mend_one_way(&self, asks: usize, answers: usize) {
         self.network.lock().unwrap().cuts.remove(&(self.cells[asks].cell(), self.cells[answers].cell()));
@@ -269,6 +276,16 @@ pub async fn rows(cell: &Cell, table: TableId) -> Vec<(Bytes, Bytes)> {
         rows.extend(chunk.into_iter().map(|row| (row.key, row.value.unwrap().bytes)));
     }
     rows
+}
+
+/// Changes the number of cohorts, and waits for the resharding.
+pub async fn reshard(cell: &Cell, cohorts: usize) {
+    let atlas = vec![Cohort::Settled { hosts: [HostId(1)].into() }; cohorts];
+    cell.admin().put_atlas(atlas, None, soon()).await.unwrap();
+    eventually("the resharding is complete", async || {
+        cell.state().resharding.is_none() && cell.monitor().replicas().len() == cohorts
+    })
+    .await;
 }
 
 /// Waits until a table's history up to a timestamp has expired, and reclaims the space.

@@ -321,15 +321,8 @@ impl Judge<'_> {
         let mut copied = Vec::new();
         for write in self.writes.iter().filter(|it| it.region != cell.region && from < it.invoked) {
             let Some(origin) = write.origin else { continue };
-            // With three cells, skip versions that another cell has superseded, because an
-            // intermediate cell cannot relay a version that it discarded in a conflict.
-            let is_replaced = |row: &Row| {
-                self.cells.len() == 3
-                    && self.of_row(row).iter().any(|it| origin < it.origin && it.origin.site != origin.site)
-            };
             let rows = || write.changes.keys();
-            let whole =
-                rows().filter(|row| !is_replaced(row)).map(|row| arrival(versions, row, origin)).max();
+            let whole = rows().map(|row| arrival(versions, row, origin)).max();
             let seen = rows().filter_map(|row| Some(held(versions, row, origin)?.time)).min();
             copied.push((write, whole.unwrap_or_default(), seen.unwrap_or(TxClock::MAX)));
         }
@@ -354,8 +347,8 @@ impl Judge<'_> {
         Ok(())
     }
 
-    /// Checks that every listed conflict really occurred. With two cells, the cell whose write won
-    /// must list the other cell's last write as a conflict.
+    /// Checks that every listed conflict really occurred, and that the cell lists each other cell's
+    /// last write to a row if that write lost to a local one.
     fn conflicts(&self, cell: &Remains, versions: &HeldRows) -> Result<(), String> {
         for conflict in &cell.conflicts {
             let row = Row { table: conflict.table, key: conflict.key.clone() };
@@ -368,25 +361,32 @@ impl Judge<'_> {
             ensure!(is_real, "{conflict:?} is listed, and is none");
             self.stage.count("conflicts listed");
         }
-        if self.stage.plan.cells.len() != 2 || self.stage.plan.story == Story::Restore {
+        if self.stage.plan.story == Story::Restore {
             return Ok(());
         }
+        let site = self.stage.regions[cell.region].site.get();
         for (row, writes) in self.rows.iter().filter(|(row, _)| row.table == CARTS) {
-            let Some(loser) = writes.iter().rfind(|it| it.of.region != cell.region) else { continue };
-            // Skip writes from before the initial sync completed. A full sync compares only the
-            // newest versions, so it finds no conflict if both cells already have the winning
-            // version.
-            if loser.of.invoked < self.stage.facts.borrow().linked_at {
-                continue;
+            let others = self.cells.iter().filter(|it| it.region != cell.region);
+            for loser in others.filter_map(|other| writes.iter().rfind(|it| it.of.region == other.region)) {
+                // Skip writes from before the initial sync completed. A full sync compares only the
+                // newest versions, so it finds no conflict if both cells already have the winning
+                // version.
+                if loser.of.invoked < self.stage.facts.borrow().linked_at {
+                    continue;
+                }
+                // Two deletions do not conflict.
+                let may_agree = loser.value.is_none()
+                    && writes.iter().any(|it| loser.origin < it.origin && it.value.is_none());
+                // The write was applied, or may have lost to a third cell's write.
+                let is_replicated = |it: &Held| loser.origin <= it.origin && Some(it.origin.site) != site;
+                let is_listed = cell.conflicts.iter().any(|it| it.key == row.key && it.loser == loser.origin);
+                ensure!(
+                    is_listed
+                        || may_agree
+                        || versions.get(*row).is_some_and(|it| it.iter().any(is_replicated)),
+                    "a write of {row:?} has lost, and is not listed: {loser:?}"
+                );
             }
-            // Two deletions do not conflict.
-            let may_agree = loser.value.is_none()
-                && writes.iter().any(|it| loser.origin < it.origin && it.value.is_none());
-            let is_listed = cell.conflicts.iter().any(|it| it.key == row.key && it.loser == loser.origin);
-            ensure!(
-                is_listed || may_agree || held(versions, row, loser.origin).is_some(),
-                "a write of {row:?} has lost, and is not listed: {loser:?}"
-            );
         }
         Ok(())
     }

@@ -143,7 +143,7 @@ impl Request {
             Command::Write { tx, observed, .. } => transaction_bytes(tx) + observed.bytes(),
             Command::Begin { begin, observed, .. } => {
                 let participants = begin.stage.as_ref().map_or(0, |stage| stage.participants.len());
-                // If a conflict record or an event replaces an operation, its row is still locked.
+                // If a losing write or an event replaces an operation, its row is still locked.
                 let is_replaceable =
                     |op: &&RowOp| op.or_skip && op.origin.is_some() || EventKey::placeholder_of(op).is_some();
                 let holds: usize =
@@ -244,7 +244,7 @@ pub(super) fn rows_of(tx: &Transaction) -> lock_queue::Rows {
 
 /// An upper bound on the transaction's size in the log, in bytes.
 fn transaction_bytes(tx: &Transaction) -> usize {
-    use skein_model::{ContentType, WriteOp};
+    use skein_model::{Conflict, ContentType, Expect, LosingWrite, WriteOp};
     let rows: usize = tx
         .ops
         .iter()
@@ -261,10 +261,16 @@ fn transaction_bytes(tx: &Transaction) -> usize {
                 WriteOp::Change(patch) => patch.len() + 32,
                 WriteOp::Hold | WriteOp::Delete => 0,
             };
-            // Allow space for a conflict record, which replaces a replicated write if that write
-            // loses a conflict.
-            let copy = if op.or_skip { skein_model::Conflict::BYTES_MAX } else { 16 };
-            op.key.len() + value + 32 + op.origin.map_or(0, |_| copy)
+            // A replicated write that loses is logged with a longer key, and may add a conflict
+            // record.
+            let records = match op.expect[..] {
+                [Expect::Precedes(rules)] => {
+                    let conflict = if rules.lists_conflict { Conflict::BYTES_MAX + op.key.len() } else { 0 };
+                    LosingWrite::OVERHEAD_BYTES_MAX + conflict
+                }
+                _ => 0,
+            };
+            op.key.len() + value + 32 + op.origin.map_or(0, |_| 24) + records
         })
         .sum();
     rows + tx.id.as_be_bytes().len() + 160

@@ -1,8 +1,10 @@
 //! Checks the conditions of an operation against the newest version of its row.
 
 use crate::rules::entry::Write;
-use skein_model::system_tables::CONFLICTS;
-use skein_model::{Conflict, Expect, Origin, Precedes, RowOp, Ttl, TxClock, VersionInfo, WriteOp};
+use skein_model::system_tables::{CONFLICTS, LOSING_WRITES};
+use skein_model::{
+    Conflict, Expect, LosingWrite, Origin, Precedes, RowOp, Ttl, TxClock, VersionInfo, WriteOp,
+};
 
 /// The newest version of a row in the store.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -21,6 +23,13 @@ pub struct Latest {
     pub ends_local_value: bool,
 }
 
+impl From<skein_storage::rows::Latest> for Latest {
+    fn from(stored: skein_storage::rows::Latest) -> Latest {
+        let skein_storage::rows::Latest { time, live, ttl, origin } = stored;
+        Latest { time, live, ttl, origin, ends_local_value: false }
+    }
+}
+
 impl Latest {
     /// Describes a version written at the given timestamp.
     pub(crate) fn written(time: TxClock, live: bool, info: &VersionInfo) -> Latest {
@@ -28,11 +37,17 @@ impl Latest {
         Latest { time, live, ttl, origin: info.origin, ends_local_value: false }
     }
 
-    /// Describes the version that an operation writes at the given timestamp.
-    pub(super) fn written_by(op: &RowOp, time: TxClock, info: &VersionInfo) -> Latest {
-        // Only a local version has the same timestamp as its origin.
-        let ends_local_value = op.origin.is_some_and(|it| op.expect == [Expect::Expired(it.time)]);
-        Latest { ends_local_value, ..Latest::written(time, op.op != WriteOp::Delete, info) }
+    /// Sets `ends_local_value` if this version is the tombstone of an earlier, local version.
+    pub(super) fn following(self, earlier: Latest) -> Latest {
+        let is_origin_of_earlier = |origin: Origin| {
+            (Origin::is_local(earlier.origin) || earlier.ends_local_value)
+                && origin == Origin::of(earlier.origin, earlier.time, |_| origin.site)
+        };
+        Latest {
+            ends_local_value: self.ends_local_value
+                || !self.live && self.origin.is_some_and(is_origin_of_earlier),
+            ..self
+        }
     }
 
     /// When the value expires, if ever.
@@ -84,23 +99,27 @@ impl Latest {
         (self.live || self.origin.is_some()).then(|| Origin::of(self.origin, self.time, |_| rules.home))
     }
 
-    /// The conflict record for a replicated write that lost to this version, if the two conflict.
+    /// The writes that replace an operation that lost to this version on its first arrival: the
+    /// [`LosingWrite`], and a conflict record if the two conflict. Empty unless the operation is a
+    /// replicated write.
     ///
     /// A local write and the losing replicated write are concurrent. The local client cannot have
     /// seen a write that has only just arrived, and the remote client, whose write is earlier,
     /// cannot have seen this version.
-    pub(super) fn conflict(self, op: &RowOp) -> Option<Write> {
-        let [Expect::Precedes(rules @ Precedes { lists_conflict: true, .. })] = &op.expect[..] else {
-            return None;
-        };
-        let (winner, loser) = (self.copied(rules)?, op.origin?);
-        let agree = winner == loser || (!self.live && op.op == WriteOp::Delete);
+    pub(super) fn records_of_loser(self, op: &RowOp) -> Vec<Write> {
+        let ([Expect::Precedes(rules)], Some(loser)) = (&op.expect[..], op.origin) else { return Vec::new() };
+        let Some(winner) = self.copied(rules).filter(|winner| loser < *winner) else { return Vec::new() };
+        let value = if let WriteOp::Update(value) = &op.op { Some(value.clone()) } else { None };
         let is_local = Origin::is_local(self.origin) || self.ends_local_value;
-        (is_local && !agree).then(|| {
+        let conflicts = rules.lists_conflict && is_local && (self.live || value.is_some());
+        let key = LosingWrite { table: op.table, key: &op.key }.encode();
+        let mut records = vec![Write { table: LOSING_WRITES, key, value, info: op.info(None) }];
+        if conflicts {
             let (key, value) = Conflict { table: op.table, key: op.key.clone(), winner, loser }.encode();
             let info = VersionInfo { ttl: Some(Conflict::LISTED), ..VersionInfo::default() };
-            Write { table: CONFLICTS, key, value: Some(value), info }
-        })
+            records.push(Write { table: CONFLICTS, key, value: Some(value), info });
+        }
+        records
     }
 }
 
@@ -121,7 +140,7 @@ impl ProposedRow {
         if let Some(origin) = self.latest.origin.filter(|_| !Origin::is_local(self.latest.origin)) {
             self.replaced.push((self.sequence, origin));
         }
-        (self.latest, self.sequence) = (latest, sequence);
+        (self.latest, self.sequence) = (latest.following(self.latest), sequence);
     }
 
     /// Whether the operation is a replicated write that duplicates one of the cached versions.
@@ -154,7 +173,7 @@ mod tests {
             )
         };
         let replaces = !stored.refuses(&op, None, TxClock::ZERO).1;
-        (replaces, !replaces && stored.conflict(&op).is_some())
+        (replaces, stored.records_of_loser(&op).iter().any(|it| it.table == CONFLICTS))
     }
 
     #[test]
@@ -173,16 +192,17 @@ mod tests {
     #[test]
     fn a_local_value_still_conflicts_after_it_has_expired() {
         let origin = Some(Origin { time: TxClock(10), site: HOME });
-        let tombstone = |expect| {
-            let op = RowOp { origin, expect, ..RowOp::new(TableId(1), "k".into(), WriteOp::Delete) };
-            Latest::written_by(&op, TxClock(50), &op.info(None))
-        };
-        let expired = |version| tombstone(vec![Expect::Expired(TxClock(version))]);
-        assert_eq!(meets(expired(10), (9, 3), true), (false, true));
-        assert_eq!(meets(expired(10), (9, 3), false), (false, false));
+        let tombstone = Latest { time: TxClock(50), origin, ..Latest::default() };
+        let value = |time, origin| Latest { time: TxClock(time), live: true, origin, ..Latest::default() };
+        for local in [None, Some(Origin::here(HOME))] {
+            let expired = tombstone.following(value(10, local));
+            assert_eq!(meets(expired, (9, 3), true), (false, true));
+            assert_eq!(meets(tombstone.following(expired), (9, 3), true), (false, true));
+            assert_eq!(meets(expired, (9, 3), false), (false, false));
+            assert_eq!(meets(tombstone.following(value(8, local)), (9, 3), true), (false, false));
+        }
         // After a rollback, the cell cannot tell what the authors of its recovered writes had seen.
-        assert_eq!(meets(expired(20), (9, 3), true), (false, false));
-        assert_eq!(meets(tombstone(Vec::new()), (9, 3), true), (false, false));
+        assert_eq!(meets(tombstone.following(value(20, origin)), (9, 3), true), (false, false));
     }
 
     #[test]

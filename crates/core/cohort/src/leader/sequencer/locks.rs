@@ -74,7 +74,7 @@ impl Sequencer {
         for (position, (op, seen)) in tx.ops.iter().zip(&mut observed.rows).enumerate() {
             let Some(row) = self.rows.get(&(op.table, op.key.clone())) else { continue };
             if observed.sequence < row.sequence && row.sequence <= self.applied {
-                *seen = row.latest;
+                *seen = row.latest.following(*seen);
             }
             if row.has_received(op) {
                 observed.repeated.insert(position);

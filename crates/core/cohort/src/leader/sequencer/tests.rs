@@ -3,6 +3,7 @@ use crate::rules::clock::CohortClock;
 use crate::rules::entry::WriteEntry;
 use proptest::prelude::*;
 use skein_model::locked;
+use skein_model::system_tables::{CONFLICTS, LOSING_WRITES};
 use skein_model::{ContentType, Expect, Origin, Precedes, RowOp, SiteId, Value};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -120,8 +121,36 @@ fn a_replicated_write_that_its_duplicate_overtakes_is_not_a_conflict() {
                 }
             }
             committed(&b.write(&waiting, &observed));
-            assert_eq!(b.take().decisions[0].writes.len(), conflicts, "{time}, {entries_in_queue}");
+            let tables = Vec::from_iter(b.take().decisions[0].writes.iter().map(|it| it.table));
+            assert_eq!(tables, [LOSING_WRITES, CONFLICTS].repeat(conflicts), "{time}, {entries_in_queue}");
         }
+    }
+}
+
+/// A full sync can deliver the tombstone of an expired value before this cell deletes the value.
+#[test]
+fn a_write_conflicts_with_a_local_value_whose_tombstone_arrives_after_the_lookup() {
+    const HOME: SiteId = SiteId(1);
+    let replicated = |op, time, site| RowOp {
+        origin: Some(Origin { time: TxClock(time), site }),
+        expect: vec![Expect::Precedes(Precedes { home: HOME, lists_conflict: true, needs_history: false })],
+        or_skip: true,
+        ..row("a", op)
+    };
+    let local =
+        Latest { time: TxClock(20), live: true, origin: Some(Origin::here(HOME)), ..Latest::default() };
+    for waits_in_queue in [false, true] {
+        let (mut b, mut observed) = (Bench::new(), Observed { rows: vec![local], ..Observed::default() });
+        let tombstone = b.tx(vec![replicated(WriteOp::Delete, 20, HOME)]);
+        let loser = b.tx(vec![replicated(WriteOp::Update(value("1")), 10, SiteId(2))]);
+        committed(&b.write(&tombstone, &observed));
+        b.take();
+        if waits_in_queue {
+            b.sequencer.applied(1);
+            b.sequencer.keep_current(&loser, &mut observed);
+        }
+        committed(&b.write(&loser, &observed));
+        assert!(b.take().decisions[0].writes.iter().any(|it| it.table == CONFLICTS));
     }
 }
 

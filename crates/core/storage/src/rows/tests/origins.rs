@@ -1,11 +1,12 @@
 use super::*;
-use skein_model::system_tables::ORIGINS;
-use skein_model::{Origin, SiteId};
+use skein_model::system_tables::{LOSING_WRITES, ORIGINS};
+use skein_model::{LosingWrite, Origin, SiteId, Ttl, row_hash};
+use std::ops::Bound;
 
 const SITE: SiteId = SiteId(5);
 
-/// The keys and timestamps that a scan of the index finds after an origin timestamp.
-fn indexed(rows: &Rows, after: u64) -> Result<Vec<(Vec<u8>, u64)>, RowsError> {
+/// Scans the index after an origin timestamp.
+fn scan_index(rows: &Rows, after: u64) -> Result<Vec<ScanRow>, RowsError> {
     let window = Window { pick: Pick::Between, since: TxClock(after), until: TxClock(100) };
     let end = Some(IndexEntry::first_after(SITE, window.until));
     let spec = ScanSpec {
@@ -20,11 +21,16 @@ fn indexed(rows: &Rows, after: u64) -> Result<Vec<(Vec<u8>, u64)>, RowsError> {
         Some(ScanPosition { key: IndexEntry::first_after(SITE, window.since), time: TxClock::MAX });
     let mut found = Vec::new();
     while let Some(position) = from {
-        let mut add =
-            |row: ScanRow| found.push((IndexEntry::decode(&row.key).unwrap().key.to_vec(), row.time.0));
-        from = rows.scan_chunk(&spec, &position, ChunkBudget { rows: 1, bytes: 1 }, &mut add)?;
+        let budget = ChunkBudget { rows: 1, bytes: 1 };
+        from = rows.scan_chunk(&spec, &position, budget, &mut |row| found.push(row))?;
     }
     Ok(found)
+}
+
+/// The keys and timestamps that a scan of the index finds after an origin timestamp.
+fn indexed(rows: &Rows, after: u64) -> Result<Vec<(Vec<u8>, u64)>, RowsError> {
+    let summary = |row: ScanRow| (IndexEntry::decode(&row.key).unwrap().key.to_vec(), row.time.0);
+    Ok(scan_index(rows, after)?.into_iter().map(summary).collect())
 }
 
 #[test]
@@ -48,14 +54,17 @@ fn the_index_has_the_versions_of_a_site_by_origin_and_tells_what_it_has_lost() {
     rows.apply(changes).unwrap();
     let row = |key: &str, time| (key.as_bytes().to_vec(), time);
     assert_eq!(indexed(&rows, 0).unwrap(), [row("b", 20), row("a", 10), row("a", 50)]);
-    let applied_at = |key: &str, time| {
-        rows.first_applied_at(TABLES[1], key.as_bytes(), from(time, SITE).unwrap()).unwrap()
+    let received_at = |key: &str, time| {
+        rows.first_received_at(TABLES[1], key.as_bytes(), from(time, SITE).unwrap()).unwrap()
     };
     assert_eq!(
-        [applied_at("b", 5), applied_at("a", 10), applied_at("a", 50)],
+        [received_at("b", 5), received_at("a", 10), received_at("a", 50)],
         [20, 10, 50].map(|it| Some(TxClock(it)))
     );
-    assert_eq!([applied_at("a", 5), applied_at("c", 5), applied_at("c", 15), applied_at("b", 20)], [None; 4]);
+    assert_eq!(
+        [received_at("a", 5), received_at("c", 5), received_at("c", 15), received_at("b", 20)],
+        [None; 4]
+    );
 
     let raise = |position, table, to| {
         let horizons = vec![(table, TxClock(to))];
@@ -69,4 +78,49 @@ fn the_index_has_the_versions_of_a_site_by_origin_and_tells_what_it_has_lost() {
     assert!(matches!(indexed(&rows, 24), Err(RowsError::Gone { .. })));
     assert_eq!(indexed(&rows, 25).unwrap(), [row("a", 50)]);
     assert_eq!((entries, rows.stats().entries[Keyspace::Tx.slot()]), (4, 2));
+}
+
+#[test]
+fn a_losing_write_is_indexed_for_as_long_as_its_table_retains_history() {
+    let (source, rows, value) = (in_memory(), in_memory(), value(1));
+    let key = LosingWrite { table: TABLES[1], key: b"a" }.encode();
+    let origin = |time| Origin { time: TxClock(time), site: SITE };
+    let info = |time| VersionInfo { origin: Some(origin(time)), ttl: Some(Ttl::fixed(9)), author: None };
+    let loser = |time, value| Write { table: LOSING_WRITES, key: &key, value, info: info(time) };
+    let versions = vec![(TxClock(20), loser(5, Some(&value))), (TxClock(30), loser(6, None))];
+    source.apply(Changes { versions, ..Changes::at(1, Bytes::new()) }).unwrap();
+    // The writes move with their row in a resharding.
+    let extract =
+        Extract { slice: Slice::around(row_hash(TABLES[1], b"a")), of: Slice::ALL, since: TxClock::ZERO };
+    let position = extract::carry(&source, &rows, &extract, 1, 1, || ());
+
+    let found =
+        Vec::from_iter(scan_index(&rows, 0).unwrap().into_iter().map(|it| (it.value, it.info.origin)));
+    assert_eq!(found, [(Some(value.clone()), Some(origin(5))), (None, Some(origin(6)))]);
+    assert_eq!(scan_index(&rows, 0).unwrap()[0].info, info(5));
+    assert_eq!(rows.first_received_at(TABLES[1], b"a", origin(5)).unwrap(), Some(TxClock(20)));
+    let entries = |keyspace: Keyspace| rows.stats().entries[keyspace.slot()];
+    assert_eq!([Keyspace::Head, Keyspace::Past, Keyspace::Tx].map(entries), [0, 0, 4]);
+
+    let horizons = vec![(Some(TABLES[1]), TxClock(20))];
+    rows.apply(Changes { horizons, ..Changes::at(position, Bytes::new()) }).unwrap();
+    assert_eq!(indexed(&rows, 0).unwrap(), [(b"a".to_vec(), 0), (b"a".to_vec(), 30)]);
+    reclaim(&rows);
+    assert_eq!(entries(Keyspace::Tx), 3);
+}
+
+#[test]
+fn golden_losing_write() {
+    let (rows, value) = (in_memory(), value(1));
+    let key = LosingWrite { table: TableId(7), key: b"row" }.encode();
+    let info =
+        VersionInfo { origin: Some(Origin { time: TxClock(3), site: SITE }), ..VersionInfo::default() };
+    let versions = vec![(TxClock(9), Write { table: LOSING_WRITES, key: &key, value: Some(&value), info })];
+    rows.apply(Changes { versions, ..Changes::at(1, Bytes::new()) }).unwrap();
+    let mut text = format!("log key {}\n", key.escape_ascii());
+    for entry in rows.engine().view().unwrap().range(Keyspace::Tx, Bound::Unbounded, Bound::Unbounded) {
+        let (key, value) = entry.unwrap();
+        text += &format!("{} -> {}\n", key.escape_ascii(), value.escape_ascii());
+    }
+    skein_testkit::golden::check_text("losing_write", codec::ROWS_FORMAT, &text);
 }

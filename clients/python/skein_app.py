@@ -22,6 +22,7 @@ import asyncio
 import base64
 import contextlib
 import contextvars
+import functools
 import http.client
 import inspect
 import json
@@ -41,7 +42,7 @@ import zlib
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime
-from typing import Any, NamedTuple, TypeVar, overload
+from typing import Any, NamedTuple, TypeVar, cast, overload
 
 __all__ = ["App", "Bytes", "Db", "Error", "Flow", "Refused", "Response", "Row", "StepFailed"]
 
@@ -275,6 +276,8 @@ class _Attempt:
         self.caller = urllib.parse.unquote(call.headers.get("Caller", "")) or None
         # After a failed fetch, any error in the same step may be transient.
         self.fetch_failed = False
+        # An invalid use of `Flow` outside a step. It ends the attempt, even if it is caught.
+        self.misuse: Exception | None = None
         # The fields of the last report, once the attempt has ended.
         self.outcome: _Message | None = None
         # Whether the peer has dropped the call and expects no final report.
@@ -283,7 +286,7 @@ class _Attempt:
         self._lists: dict[str, list[str]] = {}
 
     def check(self) -> None:
-        if self.outcome is not None:
+        if self.outcome is not None or self.misuse:
             raise _Over("this db or flow belongs to an attempt that has ended")
 
     def add(self, name: str, item: object) -> None:
@@ -331,6 +334,7 @@ class _Attempt:
     def fail(self, error: BaseException) -> None:
         if self.outcome is not None:
             return
+        error = self.misuse or error
         self._lists = {name: items for name, items in self._lists.items() if name == "log"}
         if isinstance(error, Refused):
             self.outcome = {"refuse": error.status, "detail": str(error.detail)}
@@ -515,6 +519,31 @@ def _fingerprint(function: Any) -> str:
     return f"{zlib.crc32(json.dumps(sorted(found)).encode()):x}"
 
 
+def _recording_misuse(method: _Handler) -> _Handler:
+    """Keeps an `except` clause from compensating for an invalid call of a `Flow` method."""
+
+    def record(flow: Flow, error: Exception) -> None:
+        if isinstance(error, _Misuse | TypeError | ValueError) and not _in_step.get():
+            flow._attempt.misuse = flow._attempt.misuse or error
+
+    def call(flow: Flow, *args: Any, **options: Any) -> Any:
+        try:
+            return method(flow, *args, **options)
+        except Exception as error:
+            record(flow, error)
+            raise
+
+    async def call_async(flow: Flow, *args: Any, **options: Any) -> Any:
+        try:
+            return await method(flow, *args, **options)
+        except Exception as error:
+            record(flow, error)
+            raise
+
+    wrapper = call_async if inspect.iscoroutinefunction(method) else call
+    return cast(_Handler, functools.wraps(method)(wrapper))
+
+
 class Flow:
     """A workflow. Each attempt must await the same operations in the same order.
 
@@ -547,6 +576,7 @@ class Flow:
             await asyncio.sleep(0)
             yield
 
+    @_recording_misuse
     async def step(
         self,
         name: str,
@@ -588,6 +618,7 @@ class Flow:
                 _in_step.reset(outside)
                 self._attempt.fetch_failed = False
 
+    @_recording_misuse
     async def transaction(
         self, function: Callable[[Db], Any], *, name: str | None = None, **retry: Any
     ) -> Any:
@@ -599,10 +630,12 @@ class Flow:
         name = name or f"transaction {_fingerprint(function)}"
         return await self.step(name, lambda: Db(self._attempt, self._steps)._run(function), **retry)
 
+    @_recording_misuse
     def secret(self, name: str) -> str:
         """As `Db.secret`. This is not a step, and may be used anywhere in the workflow."""
         return str(self._attempt.ask("secret", name)["value"])
 
+    @_recording_misuse
     async def fetch(
         self,
         url: str,
@@ -624,6 +657,7 @@ class Flow:
         content = response["text"] if "text" in response else _unpack(response)
         return Response(response["status"], response.get("headers", {}), content)
 
+    @_recording_misuse
     async def call(
         self,
         name: str,
@@ -641,11 +675,13 @@ class Flow:
         replies = [_unpack(reply) for reply in response["replies"]]
         return replies if len(replies) > 1 else next(iter(replies), None)
 
+    @_recording_misuse
     async def sleep(self, duration: str) -> None:
         """Sleeps for a duration such as "3d", without holding a worker."""
         async with self._turn():
             self._attempt.ask("sleep", duration)
 
+    @_recording_misuse
     async def finish(self, reply: object = None, *, content_type: str | None = None) -> None:
         """Responds to the caller while the workflow continues."""
         async with self._turn():

@@ -193,6 +193,33 @@ def test_a_workflow_catches_the_final_failure_of_a_step():
     assert refused[4] == {"refuse": 402, "detail": "declined"}
 
 
+@pytest.mark.parametrize("compensates", [False, True])
+@pytest.mark.parametrize(
+    "mistake, error",
+    [
+        (lambda flow: flow.step("pay", int, retries=3), "retries"),
+        (lambda flow: flow.transaction(int, retries=3), "retries"),
+        (lambda flow: flow.fetch("https://a/"), "only within flow.step"),
+        (lambda flow: flow.sleep("soon"), "invalid"),
+        (lambda flow: flow.secret("UNSET"), "invalid"),
+    ],
+)
+def test_a_workflow_cannot_catch_an_invalid_use_of_flow(mistake, error, compensates):
+    app = skein_app.App("shop")
+
+    @app.handler
+    async def pay(_, flow):
+        try:
+            await mistake(flow)
+        except Exception:
+            if compensates:
+                await flow.step("undo", int)
+
+    responses = [{"error": error}] if error == "invalid" else []
+    report = serve(app, call("pay", 0), *responses)[-1]
+    assert report["bug"] and error in report["error"] and "\n    at pay (" in report["error"]
+
+
 @pytest.mark.parametrize(
     "response, is_bug",
     [

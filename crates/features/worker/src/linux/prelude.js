@@ -6,6 +6,7 @@
 
 const { stringify, parse } = JSON
 const WRITE = 0, EMIT = 1, REPLIES = 2
+const SETTINGS = ["table", "on", "allow", "limits"] // the exports that are not handlers
 
 let native // the functions of `script.rs`
 const handlers = new Map()
@@ -398,6 +399,15 @@ function checkFlow(flow) {
   }
 }
 
+/**
+ * Records an invalid use of `flow` outside a step, which ends the workflow even if the error is
+ * caught. A `catch` block would otherwise compensate for steps that have succeeded.
+ */
+function misuse(error) {
+  if (run && !run.step) run.misuse ??= error
+  return error
+}
+
 /** Queues an operation. `start` gets the functions that settle its promise. */
 function enqueue(flow, start) {
   checkFlow(flow)
@@ -407,7 +417,7 @@ function enqueue(flow, start) {
   return new Promise((resolve, reject) => run.queue.push(() => start(resolve, reject)))
 }
 
-/** Queues a host request. The workflow may catch its error. */
+/** Queues a host request. The workflow may catch its error, unless the request was invalid. */
 function enqueueQuestion(flow, question) {
   // Capture the stack now, because a later error would have no location in the script.
   const origin = new Error()
@@ -416,7 +426,7 @@ function enqueueQuestion(flow, question) {
       resolve(question())
     } catch (error) {
       error.stack = origin.stack
-      if (!run.stopped) reject(error)
+      if (!run.stopped) reject(isBug(error) ? misuse(error) : error)
     }
   })
 }
@@ -496,9 +506,9 @@ class Flow {
 
   async fetch(url, options) {
     checkFlow(this)
+    if (!run.step?.mayFetch) throw misuse(new TypeError("flow.fetch can be used only within flow.step"))
     checkOptions(options, "method", "headers", "body")
     const { method, headers, body } = options ?? {}
-    if (!run.step?.mayFetch) throw new TypeError("flow.fetch can be used only within flow.step")
     if (run.step.usedRandomness) {
       throw new TypeError(
         "a step is replayed after flow.fetch, so its random values would change; " +
@@ -568,6 +578,18 @@ explainMissing(Flow, Db, name =>
 explainMissing(Db, Flow, name =>
   `a transaction cannot use ${name}(). Use flow.${name} in an async handler, which is a workflow`)
 
+for (const name of Object.getOwnPropertyNames(Flow.prototype)) {
+  if (name === "constructor") continue
+  const method = Flow.prototype[name]
+  Flow.prototype[name] = function (...values) {
+    try {
+      return method.apply(this, values)
+    } catch (error) {
+      throw misuse(error)
+    }
+  }
+}
+
 // ---- Web APIs
 
 const GLOBALS = {
@@ -592,10 +614,10 @@ function defineLazily(name, from) {
 function useRandomness() {
   if (run?.step) run.step.usedRandomness = true
   else if (run) {
-    throw new TypeError(
+    throw misuse(new TypeError(
       "a workflow is replayed, so it can generate random values only within a step, " +
         'as in await flow.step("id", () => crypto.randomUUID())',
-    )
+    ))
   }
 }
 
@@ -635,7 +657,13 @@ export function connect(functions) {
 export function describe(module) {
   const on = Object.create(null), workflows = []
   for (const [name, f] of Object.entries(module)) {
-    if (typeof f !== "function") continue
+    if (typeof f !== "function") {
+      if (SETTINGS.includes(name)) continue
+      throw new TypeError(
+        `the export ${name} is neither a function nor a setting (${SETTINGS.join(", ")}); ` +
+          "correct its name, or move it to another file",
+      )
+    }
     if (f[Symbol.toStringTag]?.endsWith("GeneratorFunction")) {
       throw new TypeError(`${name} is a generator; a handler must be a plain or async function`)
     }
@@ -677,6 +705,7 @@ export function begin(call) {
 export function advance() {
   const { step, state } = run
   if (run.stopped) return ""
+  if (run.misuse) throw run.misuse
   if (state.failed) throw state.value
   if (step) {
     if (!step.state.ended) throw new TypeError("a step awaits a promise that can never settle")

@@ -25,6 +25,12 @@ fn programming_errors_are_bugs() {
 }
 
 #[test]
+fn a_misspelt_setting_is_rejected() {
+    let (_, manifest) = Worker::load("export function f() {}\nexport const limit = { cpuMillis: 5 }");
+    assert_error(&manifest, "the export limit is neither a function nor a setting");
+}
+
+#[test]
 fn invalid_requests_are_bugs() {
     let mut worker = Worker::start("export const f = ([name, ...rest], db) => db[name](...rest)");
     for name in ["get", "scan", "query", "id", "secret"] {

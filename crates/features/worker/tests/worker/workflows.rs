@@ -67,6 +67,30 @@ fn a_workflow_cannot_catch_a_failed_attempt_or_a_stop() {
 }
 
 #[test]
+fn a_workflow_cannot_compensate_for_an_invalid_use_of_flow() {
+    for (mistake, asks_host, error) in [
+        ("await flow.step('a', () => 1, { retries: 3 })", false, "unknown option retries"),
+        ("await flow.sleep(5000)", false, "needs a duration"),
+        ("await flow.sleep('soon')", true, "invalid"),
+        ("flow.secret('UNSET')", true, "invalid"),
+        ("await flow.fetch('https://a/')", false, "only within flow.step"),
+        ("flow.get('t', 'k')", false, "flow.transaction"),
+        ("crypto.randomUUID()", false, "only within a step"),
+    ] {
+        let mut worker =
+            workflow(&format!("if (data) try {{ {mistake} }} catch {{ await flow.step('undo', () => 1) }}"));
+        let mut report = worker.call("f", json!(true));
+        if asks_host {
+            report = worker.round_trip(json!({"error": "invalid"}));
+        }
+        assert_error(&report, error);
+        assert_error(&report, "shop.js:2:");
+        assert_eq!(report["bug"], true, "{mistake}");
+        assert_eq!(worker.call("f", json!(false)), json!({}), "the next call is unaffected");
+    }
+}
+
+#[test]
 fn mistakes_in_workflows_are_explained() {
     for (body, questions, error) in [
         ("await new Promise(() => {})", 0, "can never settle"),

@@ -242,6 +242,19 @@ def test_a_frame_stores_the_output_of_the_model(db, table):
     assert [row.value for row in table.history("a")] == [stored, stored]
 
 
+def test_a_column_that_the_model_would_discard_is_rejected(db, table):
+    @dataclass
+    class Ticket:
+        priority: int = 3
+
+    typed = db.table(table._id, model=Ticket)
+    with pytest.raises(skeindb.Invalid, match="position 0.*no field 'priorty'"):
+        typed.write_frame(pa.table({"id": [7], "priorty": [1]}), key="id")
+    assert not typed.get("7")
+    typed.write_frame(pa.table({"id": [7], "priority": [1], "unused": [None]}), key="id")
+    assert table.get("7").value == {"priority": 1}
+
+
 def test_a_scanned_frame_is_written_back_with_its_field_names(db, table):
     names = ["value.time", "time", "key", "author", "value.deleted", "value.other"]
     value = {name: number for number, name in enumerate(names)}

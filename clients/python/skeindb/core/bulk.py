@@ -39,8 +39,13 @@ class EncodedBatch(NamedTuple):
 def _encode_row(table: TableName, it: Op, job: str | None) -> bytes:
     """Replaces the value with the output of the table's model, as `put` would store it."""
     if it.raw and table._model is not None:
-        key = key_text(it.key)
-        raw = op(table, it.key, "update", load(table._model, key, decode(it.raw))).raw
+        key, given = key_text(it.key), decode(it.raw)
+        raw = op(table, it.key, "update", load(table._model, key, given)).raw
+        if raw and isinstance(given, dict) and isinstance(stored := decode(raw), dict):
+            # The key column is not lost, because the row's key has the same text.
+            for name in sorted(given.keys() - stored.keys()):
+                if given[name] is not None and str(given[name]) != key:
+                    raise Invalid("column", f"the model has no field {name!r}; drop or rename it")
         if job and raw != encode(load(table._model, key, decode(it.raw))):
             raise Invalid(
                 "job",

@@ -349,6 +349,7 @@ class _Attempt:
             column = (getattr(it, "colno", None) or 0) + 1  # Python 3.10 has no columns.
             lines.append(f"    at {it.name} ({os.path.basename(it.filename)}:{it.lineno}:{column})")
         is_bug = isinstance(error, TypeError | NameError | AttributeError | _Misuse)
+        is_bug |= error is self.misuse
         self.outcome = {"error": "\n".join(lines)}
         if is_bug and not self.fetch_failed:
             self.outcome["bug"] = True

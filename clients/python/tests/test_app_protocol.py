@@ -200,6 +200,7 @@ def test_a_workflow_catches_the_final_failure_of_a_step():
         (lambda flow: flow.step("pay", int, retries=3), "retries"),
         (lambda flow: flow.transaction(int, retries=3), "retries"),
         (lambda flow: flow.fetch("https://a/"), "only within flow.step"),
+        (lambda flow: flow.call("a@b", float("nan")), "Out of range"),
         (lambda flow: flow.sleep("soon"), "invalid"),
         (lambda flow: flow.secret("UNSET"), "invalid"),
     ],

@@ -417,9 +417,7 @@ class Table(TypedTable[V]):
         """
         from . import frames
 
-        batches = await asyncio.to_thread(
-            bulk.prepare, self, frames.rows_of(frame, key, value), expires, job
-        )
+        batches = await asyncio.to_thread(frames.batches_of, self, frame, key, value, expires, job)
         resolved = await self._client._do(bulk.resolve_job, self, job)
         for it in batches:
             await self._client._do(bulk.write, it, resolved)

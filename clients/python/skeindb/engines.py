@@ -84,8 +84,9 @@ class WriteJob:
         count = 0
         with _reconnect(self._settings) as client:
             for block in filter(len, blocks):
-                pairs = frames.rows_of(block, self._key, self._value)
-                for batch in bulk.prepare(self._table, pairs, self._expires, None):
+                for batch in frames.batches_of(
+                    self._table, block, self._key, self._value, self._expires, None
+                ):
                     try:
                         client._do(bulk.write, batch.unless_changed(self._started), None)
                     except Stale:

@@ -33,10 +33,10 @@ try:
 except ImportError as why:
     raise ImportError("data frames require pyarrow: pip install 'skeindb[arrow]'") from why
 
-from .core import streams
+from .core import bulk, streams
 from .core.rows import value_text
 from .core.streams import Query
-from .core.values import JSON, Key, Large, TableName, blob_of, key_bytes, version_of
+from .core.values import JSON, Expires, Key, Large, TableName, blob_of, key_bytes, version_of
 from .errors import Decode, Invalid
 
 if TYPE_CHECKING:
@@ -349,3 +349,11 @@ def rows_of(frame: object, key: str, value: str | None) -> Iterator[tuple[Key, o
             )
             found = row[key]
             yield str(found) if type(found) is int else found, stored
+
+
+def batches_of(
+    table: TableName, frame: object, key: str, value: str | None, expires: Expires, job: str | None
+) -> list[bulk.EncodedBatch]:
+    """Validates and encodes the rows of a frame; see `Table.write_frame`."""
+    key_field = field_name(key) if value is None and key != "key" else None
+    return bulk.prepare(table, rows_of(frame, key, value), key_field, expires, job)

@@ -445,7 +445,7 @@ class Table(TypedTable[V]):
         """
         from . import frames
 
-        batches = bulk.prepare(self, frames.rows_of(frame, key, value), expires, job)
+        batches = frames.batches_of(self, frame, key, value, expires, job)
         resolved = self._client._do(bulk.resolve_job, self, job)
         for it in batches:
             self._client._do(bulk.write, it, resolved)

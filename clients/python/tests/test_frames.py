@@ -249,7 +249,7 @@ def test_a_column_that_the_model_would_discard_is_rejected(db, table):
 
     typed = db.table(table._id, model=Ticket)
     with pytest.raises(skeindb.Invalid, match="position 0.*no field 'priorty'"):
-        typed.write_frame(pa.table({"id": [7], "priorty": [1]}), key="id")
+        typed.write_frame(pa.table({"id": [7], "priorty": [7]}), key="id")
     assert not typed.get("7")
     typed.write_frame(pa.table({"id": [7], "priority": [1], "unused": [None]}), key="id")
     assert table.get("7").value == {"priority": 1}

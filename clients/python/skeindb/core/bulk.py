@@ -36,16 +36,16 @@ class EncodedBatch(NamedTuple):
         return self._replace(ops=[it[:-1] + end for it in self.ops])
 
 
-def _encode_row(table: TableName, it: Op, job: str | None) -> bytes:
+def _encode_row(table: TableName, it: Op, key_field: str | None, job: str | None) -> bytes:
     """Replaces the value with the output of the table's model, as `put` would store it."""
     if it.raw and table._model is not None:
         key, given = key_text(it.key), decode(it.raw)
         raw = op(table, it.key, "update", load(table._model, key, given)).raw
         if raw and isinstance(given, dict) and isinstance(stored := decode(raw), dict):
-            # The key column is not lost, because the row's key has the same text.
-            for name in sorted(given.keys() - stored.keys()):
-                if given[name] is not None and str(given[name]) != key:
+            for name in sorted(given.keys() - stored.keys() - {key_field}):
+                if given[name] is not None:
                     raise Invalid("column", f"the model has no field {name!r}; drop or rename it")
+        # The input is decoded again, because the model may have modified a nested part of it.
         if job and raw != encode(load(table._model, key, decode(it.raw))):
             raise Invalid(
                 "job",
@@ -57,9 +57,16 @@ def _encode_row(table: TableName, it: Op, job: str | None) -> bytes:
 
 
 def prepare(
-    table: TableName, rows: Iterable[tuple[Key, object]], expires: Expires, job: str | None
+    table: TableName,
+    rows: Iterable[tuple[Key, object]],
+    key_field: str | None,
+    expires: Expires,
+    job: str | None,
 ) -> list[EncodedBatch]:
-    """Validates and encodes all rows, so that an invalid row is found before any write."""
+    """Validates and encodes all rows, so that an invalid row is found before any write.
+
+    `key_field` is the field of each value that repeats its key. The table's model may discard it.
+    """
     if job is not None and not (isinstance(job, str) and job):
         raise Invalid("job", f"expected a non-empty string, but got {job!r}")
     untyped = TableName(table.name)
@@ -67,7 +74,7 @@ def prepare(
     for number, (key, value) in enumerate(rows):
         try:
             it = op(untyped, key, "update", value, None, expires)
-            encoded = _encode_row(table, it, job)
+            encoded = _encode_row(table, it, key_field, job)
         except (Invalid, Decode) as why:
             raise Invalid("frame", f"at position {number}: {why}") from None
         if it.key in ops:

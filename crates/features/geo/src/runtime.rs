@@ -35,7 +35,7 @@ use skein_catalog::{CatalogError, Command};
 use skein_cell::{Cell, ScanRequest, ScanWindow, TxOutcome, step_deadline};
 use skein_cohort::RequestError;
 use skein_model::large::{CHUNK_BYTES, UploadId};
-use skein_model::system_tables::GEO_PROGRESS;
+use skein_model::system_tables::{DIVERGENT_WRITES, GEO_PROGRESS};
 use skein_model::{KeyRange, Pick, Refusal, RowOp, TableId, TxClock};
 use skein_storage::blocking;
 use skein_values::{FETCHED_AT_ONCE, LargeRow, UploadError, Values};
@@ -81,6 +81,11 @@ impl GeoError {
 
     fn wrong_response(cell: &str) -> GeoError {
         GeoError::link(cell, "the response does not match the request")
+    }
+
+    /// Whether a transaction was rejected for its size, so that a smaller one may succeed.
+    fn is_too_large(&self) -> bool {
+        matches!(self, GeoError::Rows(RequestError::TooLarge { .. }))
     }
 }
 
@@ -292,6 +297,16 @@ impl Geo {
         self.commit(ops).await
     }
 
+    /// Like [`Geo::commit_copies`], for rows that need not be written atomically.
+    async fn commit_separate_copies(
+        &self,
+        group: &GeoGroup,
+        source: &str,
+        ops: Vec<RowOp>,
+    ) -> Result<(), GeoError> {
+        commit_in_parts(ops, &|ops| Box::pin(self.commit_copies(group, source, ops))).await
+    }
+
     /// Fetches a chunk of a large value from another cell, subject to the group's rate limit.
     async fn fetch_chunk(
         &self,
@@ -346,6 +361,24 @@ impl From<UploadError> for GeoError {
             UploadError::Rows(error) => error.into(),
         }
     }
+}
+
+/// Commits writes that need not be atomic, in several transactions if they are too large for one.
+/// Their own size does not predict that, because index rows and events are added to them.
+async fn commit_in_parts<'a>(
+    ops: Vec<RowOp>,
+    commit: &'a (dyn Fn(Vec<RowOp>) -> BoxFuture<'a, Result<TxClock, GeoError>> + Sync),
+) -> Result<(), GeoError> {
+    let mut parts = vec![ops];
+    while let Some(mut ops) = parts.pop() {
+        let Err(error) = commit(ops.clone()).await else { continue };
+        // The records of a divergent write must stay with the next operation, which replaces it.
+        let boundaries = (1..ops.len()).filter(|at| ops[at - 1].table != DIVERGENT_WRITES);
+        let middle = boundaries.min_by_key(|at| at.abs_diff(ops.len() / 2));
+        let Some(middle) = middle.filter(|_| error.is_too_large()) else { return Err(error) };
+        parts.extend([ops.split_off(middle), ops]);
+    }
+    Ok(())
 }
 
 /// Builds a scan that returns the newest versions in a key range, in the form used for replication.

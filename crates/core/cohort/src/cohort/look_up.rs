@@ -338,7 +338,7 @@ impl<'a> LookUp<'a> {
                 if max < index_bytes {
                     let detail = format!(
                         "the index updates exceed the log entry limit of {max} bytes; write fewer rows \
-                         at a time"
+                         at a time, or increase --log-segment"
                     );
                     return Err(RequestError::TooLarge { detail }.into());
                 }

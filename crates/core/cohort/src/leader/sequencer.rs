@@ -572,9 +572,11 @@ impl Sequencer {
             let (collides, is_stale) = stored.refuses(op, tx.condition, at);
             if op.or_skip && (collides || is_stale) {
                 judged.skipped.insert(position);
-                let is_repeated = observed.repeated.contains(&position)
-                    || self.rows.get(&(op.table, op.key.clone())).is_some_and(|row| row.has_received(op));
-                if !is_repeated {
+                let is_repeated = || {
+                    observed.repeated.contains(&position)
+                        || self.rows.get(&(op.table, op.key.clone())).is_some_and(|row| row.has_received(op))
+                };
+                if op.origin.is_some() && !is_repeated() {
                     judged.losers.extend(stored.records_of_loser(op));
                 }
                 continue;

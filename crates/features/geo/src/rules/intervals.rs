@@ -6,16 +6,46 @@ use bytes::Bytes;
 use skein_model::{TableId, TxClock};
 use std::collections::HashMap;
 
-/// An interval ends at the first transaction boundary after this many rows.
+/// An interval ends at the first transaction boundary after this many rows, unless the target asks
+/// for fewer.
 pub(crate) const ROWS_MAX: usize = 4_000;
 /// An interval also ends at the first transaction boundary after this many bytes.
 pub(crate) const BYTES_MAX: usize = 1 << 20;
 /// The limit on the number of versions examined for one response.
 const EXAMINED_MAX: usize = 64 << 10;
+/// The limit on the number of intervals in one response, which only short intervals reach.
+pub(crate) const INTERVALS_MAX: usize = 64;
+
+/// The number of rows per interval that a link asks for. The source cannot know how many rows fit
+/// in one of the target's log entries, because the target adds its own index rows and events.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct IntervalLength(pub(crate) usize);
+
+impl Default for IntervalLength {
+    fn default() -> IntervalLength {
+        IntervalLength(ROWS_MAX)
+    }
+}
+
+impl IntervalLength {
+    /// Records that an interval of `rows` rows was too large. Returns `false` if it was already a
+    /// single transaction, so that asking again does not help.
+    pub(crate) fn shrink(&mut self, rows: usize) -> bool {
+        let was_single = self.0 == 1;
+        self.0 = (self.0.min(rows) / 2).max(1);
+        !was_single
+    }
+
+    /// Records that a response was applied. Growing slowly keeps most attempts successful.
+    pub(crate) fn grow(&mut self) {
+        self.0 = ROWS_MAX.min(self.0 + self.0.div_ceil(8));
+    }
+}
 
 /// Builds intervals from versions supplied in origin timestamp order.
 #[derive(Default)]
 pub(crate) struct IntervalBuilder {
+    rows_max: usize,
     done: Vec<Interval>,
     done_bytes: usize,
     rows: Vec<Copied>,
@@ -27,6 +57,11 @@ pub(crate) struct IntervalBuilder {
 }
 
 impl IntervalBuilder {
+    /// Ends each interval at the first transaction boundary after `rows_max` rows.
+    pub(crate) fn new(rows_max: usize) -> IntervalBuilder {
+        IntervalBuilder { rows_max: rows_max.clamp(1, ROWS_MAX), ..IntervalBuilder::default() }
+    }
+
     /// Advances to the next version. Returns `false` if the response is full and cannot include
     /// that version.
     ///
@@ -38,9 +73,9 @@ impl IntervalBuilder {
         let (last_origin, last_local) = self.last;
         if origin != last_origin && local != last_local {
             let is_long = EXAMINED_MAX <= self.examined;
-            if ROWS_MAX <= self.rows.len() || BYTES_MAX <= self.bytes || is_long {
+            if self.rows_max <= self.rows.len() || BYTES_MAX <= self.bytes || is_long {
                 self.close(last_origin);
-                if PAGE_BYTES <= self.done_bytes || is_long {
+                if PAGE_BYTES <= self.done_bytes || INTERVALS_MAX <= self.done.len() || is_long {
                     return false;
                 }
             }

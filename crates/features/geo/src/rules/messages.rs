@@ -28,7 +28,7 @@ use std::io::Read;
 /// The protocol version, sent as the first byte of each message. It changes whenever the message
 /// layout does. A request in an unknown version gets an error in this version, which tells a later
 /// release what to fall back to.
-const VERSION: u8 = 4;
+const VERSION: u8 = 5;
 /// Messages smaller than this are not compressed.
 const COMPRESSED_BYTES_MIN: usize = 1 << 10;
 /// The maximum uncompressed response size.
@@ -130,6 +130,8 @@ pub(crate) struct ChangesWanted {
     pub(crate) last_write: TxClock,
     /// Whether to wait briefly if there are no new writes (long polling).
     pub(crate) waits: bool,
+    /// Each interval ends at the first transaction boundary after this many rows.
+    pub(crate) interval_rows: usize,
 }
 
 /// The response to a [`LinkRequest`].

@@ -1,7 +1,7 @@
 use super::copies::{Arrival, Receipt};
 use super::coverage::{Coverage, Gaps};
 use super::full_sync::{RangeSync, RowHead, SyncAction, TombstonesAfter};
-use super::intervals::{IntervalBuilder, ROWS_MAX};
+use super::intervals::{INTERVALS_MAX, IntervalBuilder, IntervalLength, ROWS_MAX};
 use super::messages::{Copied, LinkRequest, LinkResponse, pack, unpack};
 use proptest::prelude::*;
 use skein_api::geo::document::{GeoDocument, GeoMember, SharedTable};
@@ -238,7 +238,7 @@ fn history_is_kept_for_what_a_cell_lacks_and_for_what_may_still_come_from_it() {
 
 #[test]
 fn an_interval_has_one_version_of_a_row_and_never_splits_a_transaction() {
-    let mut builder = IntervalBuilder::default();
+    let mut builder = IntervalBuilder::new(usize::MAX);
     let mut add = |time: u64, key: usize| {
         assert!(builder.advance(TxClock(time), TxClock(time)));
         let key = key.to_string().into();
@@ -258,6 +258,31 @@ fn an_interval_has_one_version_of_a_row_and_never_splits_a_transaction() {
     let shape: Vec<_> =
         intervals.iter().map(|it| (it.rows.len(), it.rows[0].origin.time.0, it.end.0)).collect();
     assert_eq!(shape, [(ROWS_MAX + 10, 99, 100), (1, 101, 200)]);
+}
+
+#[test]
+fn short_intervals_keep_transactions_whole_and_fill_a_response_early() {
+    let mut builder = IntervalBuilder::new(0);
+    let accepted = (0..1000).take_while(|n: &u64| {
+        let (time, key) = (1 + n / 2, n.to_string().into());
+        let row =
+            Copied { table: ORDERS, key, origin: origin(1, time), value: None, ttl: None, withheld: false };
+        builder.advance(TxClock(time), TxClock(time)).then(|| builder.add(row)).is_some()
+    });
+    assert_eq!(accepted.count(), 2 * INTERVALS_MAX);
+    let lengths = Vec::from_iter(builder.finish(None).iter().map(|it| it.rows.len()));
+    assert_eq!(lengths, [2; INTERVALS_MAX]);
+}
+
+#[test]
+fn intervals_shrink_to_one_transaction_and_grow_back() {
+    let mut length = IntervalLength::default();
+    assert!(length.shrink(100) && length == IntervalLength(50));
+    // An interval is longer than requested if it ends with a large transaction.
+    assert_eq!((0..20).take_while(|_| length.shrink(10_000)).count(), 5);
+    assert_eq!(length, IntervalLength(1));
+    (0..70).for_each(|_| length.grow());
+    assert_eq!(length, IntervalLength::default());
 }
 
 #[test]

@@ -701,7 +701,7 @@ impl Comparison<'_> {
             });
             if BYTES_MAX <= bytes || at + 1 == count {
                 let rows = ops.len();
-                self.cell.commit_copies(&self.group, self.with, std::mem::take(&mut ops)).await?;
+                self.cell.commit_separate_copies(&self.group, self.with, std::mem::take(&mut ops)).await?;
                 self.cell.throttle(std::mem::take(&mut bytes), rows).await;
             }
         }

@@ -668,7 +668,10 @@ impl FullSync<'_> {
     async fn flush(&mut self, all: bool) -> Result<(), GeoError> {
         if !self.ops.is_empty() && (all || ROWS_MAX <= self.ops.len() || BYTES_MAX <= self.bytes) {
             let (rows, bytes) = (self.ops.len(), std::mem::take(&mut self.bytes));
-            self.link.cell.commit_copies(self.group, self.link.source, std::mem::take(&mut self.ops)).await?;
+            self.link
+                .cell
+                .commit_separate_copies(self.group, self.link.source, std::mem::take(&mut self.ops))
+                .await?;
             self.link.pace(self.group, rows, bytes, true).await;
         }
         Ok(())

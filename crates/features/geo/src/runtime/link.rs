@@ -4,6 +4,7 @@ use super::progress::{Arrived, ProgressKey, SiteProgress};
 use super::runner::GeoRun;
 use super::{Geo, GeoError};
 use crate::rules::coverage::{Gaps, SeenHistory};
+use crate::rules::intervals::IntervalLength;
 use crate::rules::messages::{ChangesWanted, Copied, LinkResponse, Question, SiteChanges, SourceState};
 use futures_util::future::{OptionFuture, join};
 use metrics::counter;
@@ -12,7 +13,7 @@ use skein_cell::step_deadline;
 use skein_cohort::RequestError;
 use skein_model::planted::{self, Bug};
 use skein_model::{Expect, Precedes, RowOp, SiteId, TxClock};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tokio::time::{Instant, sleep, sleep_until};
 
@@ -49,6 +50,8 @@ struct LinkMemory {
     /// The positions of the ranges that were found to need a full sync while an interval was being
     /// applied.
     beyond_retention: BTreeSet<usize>,
+    /// The interval length for each site's writes.
+    lengths: BTreeMap<SiteId, IntervalLength>,
 }
 
 impl Geo {
@@ -218,6 +221,7 @@ impl GeoLink<'_> {
         after: Vec<TxClock>,
         until: TxClock,
         waits: bool,
+        length: IntervalLength,
     ) -> Result<(SourceState, SiteChanges), GeoError> {
         let mut divergent_writes = Vec::new();
         for (position, range) in group.ranges.iter().enumerate() {
@@ -232,6 +236,7 @@ impl GeoLink<'_> {
             divergent_writes,
             last_write,
             waits,
+            interval_rows: length.0,
         };
         let (until, ranges) = (wanted.until, group.ranges.len());
         let is_sound = |it: &SiteChanges| {
@@ -258,9 +263,11 @@ impl GeoLink<'_> {
     ) -> Result<(SourceState, BTreeSet<usize>), GeoError> {
         let only_pulls = std::mem::take(&mut memory.only_pulls);
         let mut progress: SiteProgress = self.cell.progress_row(group, ProgressKey::Site(site), None).await?;
-        let (mut state, mut changes) = self
-            .fetch(group, (site, progress.seen().last_write), self.after(group, &progress), until, waits)
-            .await?;
+        // The length changes only between turns, so that it applies to every response in a turn.
+        let next_length = memory.lengths.entry(site).or_default();
+        let (after, length) = (self.after(group, &progress), *next_length);
+        let (mut state, mut changes) =
+            self.fetch(group, (site, progress.seen().last_write), after, until, waits, length).await?;
         let began = Instant::now();
         loop {
             if state.is_rolled_back {
@@ -277,10 +284,11 @@ impl GeoLink<'_> {
             let times = changes.intervals.iter().flat_map(|it| &it.rows).map(|row| row.origin.time);
             let last_write = times.fold(progress.seen().last_write, TxClock::max);
             let limits = changes.limits.clone();
+            let longest = changes.intervals.iter().map(|it| it.rows.len()).max().unwrap_or(0);
             let is_current = self.cell.group(&group.name).is_ok_and(|it| *it == *group);
             // Prefetch the next response while this one is being applied.
             let next = continues_turn(&changes, began.elapsed(), only_pulls && is_current)
-                .then(|| self.fetch(group, (site, last_write), after, until, false));
+                .then(|| self.fetch(group, (site, last_write), after, until, false, length));
             match join(self.apply(group, site, &state, &mut progress, changes), OptionFuture::from(next))
                 .await
             {
@@ -293,9 +301,16 @@ impl GeoLink<'_> {
                     memory.beyond_retention.extend(behind.map(|(position, _)| position));
                     return Ok((state, too_old));
                 }
+                (Err(error), _) if error.is_too_large() && next_length.shrink(longest) => {
+                    memory.is_busy = true;
+                    return Ok((state, too_old));
+                }
                 (Err(error), _) => return Err(error),
                 (Ok(()), Some(next)) => (state, changes) = next?,
-                (Ok(()), None) => return Ok((state, too_old)),
+                (Ok(()), None) => {
+                    next_length.grow();
+                    return Ok((state, too_old));
+                }
             }
         }
     }

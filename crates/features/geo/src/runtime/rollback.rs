@@ -363,8 +363,15 @@ mod tests {
 
         for (last_write, is_refused) in [(TxClock::MAX, true), (TxClock::ZERO, false)] {
             let (after, until) = (vec![TxClock::ZERO], TxClock::MAX);
-            let wanted =
-                ChangesWanted { site, after, until, divergent_writes: vec![], last_write, waits: false };
+            let wanted = ChangesWanted {
+                site,
+                after,
+                until,
+                divergent_writes: vec![],
+                last_write,
+                waits: false,
+                interval_rows: 1,
+            };
             let (layout, question) = (digest(&group.layout()), Question::Changes(wanted));
             let request = LinkRequest { from: CellId(2), to: CellId(1), layout, known: [0; 2], question };
             assert_eq!(is_refusal(&cell.answer_link("g", pack(&request)).await), is_refused);

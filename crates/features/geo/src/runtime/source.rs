@@ -280,8 +280,11 @@ impl Geo {
         let window = ScanWindow { pick: Pick::Between, since, until: Some(now.state.cut) };
         let request =
             ScanRequest { window, keys_only: false, ..ScanRequest::keys(ORIGINS, first, Some(last)) };
-        let (mut scan, mut builder, home) =
-            (self.scan(request, step_deadline()).await?, IntervalBuilder::default(), self.home());
+        let (mut scan, mut builder, home) = (
+            self.scan(request, step_deadline()).await?,
+            IntervalBuilder::new(wanted.interval_rows),
+            self.home(),
+        );
         while let rows = scan.next(usize::MAX, CHUNK_BYTES).await?
             && !rows.is_empty()
         {

@@ -241,7 +241,8 @@ impl Geo {
             };
             adopted += rows.len();
             if !rows.is_empty() {
-                self.commit(rows.into_iter().map(again).collect()).await?;
+                let ops = rows.into_iter().map(again).collect();
+                super::commit_in_parts(ops, &|ops| Box::pin(self.commit(ops))).await?;
             }
         }
         let full_sync: ProgressRow<RangeSync> =

@@ -5,6 +5,7 @@ mod checks;
 mod conflicts;
 mod copies;
 mod rollbacks;
+mod sizes;
 mod world;
 
 use skein_admin::Tables;

@@ -23,6 +23,7 @@ use tokio::time::{Instant, sleep};
 pub const ORDERS: TableId = TableId(1);
 pub const CARTS: TableId = TableId(2);
 const NAMES: [&str; 4] = ["ams", "nyc", "osl", "syd"];
+pub const LOG_SEGMENT_BYTES: u64 = 8 << 20;
 const LARGE_BYTES: usize = 4096;
 
 #[derive(Default)]
@@ -85,7 +86,7 @@ impl World {
     fn options(id: CellId, dir: &Path) -> CellOptions {
         CellOptions {
             disk_reserve_bytes: 0,
-            log_segment_bytes: 8 << 20,
+            log_segment_bytes: LOG_SEGMENT_BYTES,
             scans_kept_for: Duration::from_millis(500),
             ..CellOptions::new(dir.to_owned(), HostId(1), id)
         }

@@ -145,7 +145,7 @@ impl Proposer {
             // the request has to wait again, it is re-registered.
             building.admitted.push(tx.id.clone());
         }
-        let room = match self.hold(bytes, request.may_use_reserve()) {
+        let room = match self.hold(&request, bytes) {
             Ok(room) => room,
             Err(full) => {
                 let _ = request.reply.send(Reply::Failed(full));
@@ -256,10 +256,10 @@ impl Proposer {
         }
     }
 
-    /// Reserves space on the drive, in the store and in the log. If `may_use_reserve` is set, only
-    /// log space is required.
-    fn hold(&self, bytes: usize, may_use_reserve: bool) -> Result<Reservation, RequestError> {
-        if may_use_reserve {
+    /// Reserves a request's `bytes` on the drive, in the store and in the log. If the request may
+    /// use the disk reserve, only log space is required.
+    fn hold(&self, request: &Request, bytes: usize) -> Result<Reservation, RequestError> {
+        if request.may_use_reserve() {
             return self.log.hold(bytes as u64).map_err(RequestError::from);
         }
         (self.room)().map_err(|detail| RequestError::Full { detail })?;
@@ -268,9 +268,10 @@ impl Proposer {
             return Err(RequestError::Full { detail });
         }
         let max = self.log.entry_bytes_max();
-        if max < bytes {
+        let needed = bytes + request.bytes_for_other_cells(max);
+        if max < needed {
             let detail = format!(
-                "this write needs {bytes} bytes in one log entry; the limit is {max}. To raise the \
+                "this write needs {needed} bytes in one log entry; the limit is {max}. To raise the \
                  limit, increase --log-segment"
             );
             return Err(RequestError::TooLarge { detail });

@@ -7,7 +7,10 @@ use crate::rules::ownership::OwnershipStep;
 use crate::rules::two_phase::{Begin, TxQuery, TxRequest};
 use skein_model::apps::EventKey;
 use skein_model::system_tables::MARKERS;
-use skein_model::{Marker, RowOp, TableId, Transaction, TxClock, TxId, WriteOp};
+use skein_model::{
+    Conflict, ContentType, Expect, LosingWrite, Marker, Origin, RowOp, TableId, Transaction, TxClock, TxId,
+    WriteOp,
+};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering};
@@ -146,8 +149,7 @@ impl Request {
                 // If a losing write or an event replaces an operation, its row is still locked.
                 let is_replaceable =
                     |op: &&RowOp| op.or_skip && op.origin.is_some() || EventKey::placeholder_of(op).is_some();
-                let holds: usize =
-                    begin.tx.ops.iter().filter(is_replaceable).map(|op| op.key.len() + 10).sum();
+                let holds: usize = begin.tx.ops.iter().filter(is_replaceable).map(hold_bytes).sum();
                 transaction_bytes(&begin.tx) + holds + observed.bytes() + 64 + 4 * participants
             }
             Command::Ask { asked: TxQuery { id, .. }, .. } | Command::Settled { id, .. } => {
@@ -169,6 +171,19 @@ impl Request {
                     | OwnershipCommand::PauseTransactions(_) => 0,
                 }
             }
+        }
+    }
+
+    /// The space beyond [`Request::bytes`] that another cell may need to apply this request's
+    /// writes to replicated tables. A write that this cell accepts must also fit there, or it would
+    /// stop the replication link. `entry_bytes_max` is assumed to be the same in both cells.
+    pub(super) fn bytes_for_other_cells(&self, entry_bytes_max: usize) -> usize {
+        let ops = self.transaction().map_or(&[][..], |tx| &tx.ops);
+        let is_replicated = |op: &&RowOp| op.origin.is_some() && Origin::is_local(op.origin);
+        match ops.iter().filter(is_replicated).map(|op| loser_bytes(op, true) + hold_bytes(op)).sum() {
+            0 => 0,
+            // The same transaction also updates the link's watermarks.
+            bytes => bytes + entry_bytes_max / 64,
         }
     }
 
@@ -242,9 +257,19 @@ pub(super) fn rows_of(tx: &Transaction) -> lock_queue::Rows {
     tx.ops.iter().map(|op| ((op.table, op.key.clone()), op.op != WriteOp::Hold)).chain(tables).collect()
 }
 
+/// The size of a lock on an operation's row, in bytes.
+fn hold_bytes(op: &RowOp) -> usize {
+    op.key.len() + 10
+}
+
+/// The additional size of a replicated write if it loses, in bytes. It is then logged with a longer
+/// key, and may add a conflict record.
+fn loser_bytes(op: &RowOp, lists_conflict: bool) -> usize {
+    LosingWrite::OVERHEAD_BYTES_MAX + if lists_conflict { Conflict::BYTES_MAX + op.key.len() } else { 0 }
+}
+
 /// An upper bound on the transaction's size in the log, in bytes.
 fn transaction_bytes(tx: &Transaction) -> usize {
-    use skein_model::{Conflict, ContentType, Expect, LosingWrite, WriteOp};
     let rows: usize = tx
         .ops
         .iter()
@@ -261,13 +286,8 @@ fn transaction_bytes(tx: &Transaction) -> usize {
                 WriteOp::Change(patch) => patch.len() + 32,
                 WriteOp::Hold | WriteOp::Delete => 0,
             };
-            // A replicated write that loses is logged with a longer key, and may add a conflict
-            // record.
             let records = match op.expect[..] {
-                [Expect::Precedes(rules)] => {
-                    let conflict = if rules.lists_conflict { Conflict::BYTES_MAX + op.key.len() } else { 0 };
-                    LosingWrite::OVERHEAD_BYTES_MAX + conflict
-                }
+                [Expect::Precedes(rules)] => loser_bytes(op, rules.lists_conflict),
                 _ => 0,
             };
             op.key.len() + value + 32 + op.origin.map_or(0, |_| 24) + records

@@ -1,0 +1,106 @@
+//! Writes whose index rows or keys approach the size of a log entry.
+
+use crate::world::{self, CARTS, LOG_SEGMENT_BYTES, ORDERS, World, eventually, json, rows, soon};
+use skein_cell::{Cell, RequestError};
+use skein_geo::Geo;
+use skein_model::{RowOp, TableId, WriteOp};
+use skein_values::Values;
+
+const KEY_BYTES: usize = 16_000;
+
+async fn with_indexes(cohorts: &[usize]) -> World {
+    let world = World::open(cohorts).await;
+    let schema = "table orders { id: 1; index: tags; }; table carts { id: 2; index: tags; };";
+    for cell in &world.cells {
+        cell.admin().put_schema(schema, None, soon()).await.unwrap();
+        Values::new(Cell::clone(cell)).build_indexes().await.unwrap();
+    }
+    world
+}
+
+/// A row with a long key, which each of its index rows repeats.
+fn tagged(table: TableId, number: usize, tags: usize) -> RowOp {
+    let value = json(&format!(r#"{{"tags":{:?}}}"#, Vec::from_iter(0..tags)));
+    RowOp::new(table, format!("{number:KEY_BYTES$}").into(), WriteOp::Update(value))
+}
+
+/// Writes rows that are small enough for one interval, but whose index rows exceed a log segment.
+async fn write_tagged_rows(cell: &Geo) -> usize {
+    const ROWS: usize = 20;
+    let tags = LOG_SEGMENT_BYTES as usize / KEY_BYTES / ROWS + 1;
+    for number in 0..ROWS {
+        world::write(cell, vec![tagged(ORDERS, number, tags)]).await.unwrap();
+    }
+    ROWS
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_backlog_whose_index_rows_exceed_a_log_entry_is_replicated() {
+    let world = with_indexes(&[1, 1]).await;
+    world.join("7d").await;
+    world.isolate_all();
+    let written = write_tagged_rows(&world.cells[0]).await;
+    world.cut(0, 1, false);
+    world.become_equal().await;
+    assert_eq!(rows(&world.cells[1], ORDERS).await.len(), written);
+    world.close().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_full_sync_copies_rows_whose_index_rows_exceed_a_log_entry() {
+    let world = with_indexes(&[1, 1]).await;
+    let written = write_tagged_rows(&world.cells[0]).await;
+    world.join("7d").await;
+    assert_eq!(rows(&world.cells[1], ORDERS).await.len(), written);
+    world.close().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_new_writer_adopts_rows_whose_index_rows_exceed_a_log_entry() {
+    let world = with_indexes(&[1, 1]).await;
+    let [ams, nyc] = [0, 1].map(|at| &world.cells[at]);
+    world.join("7d").await;
+    world.isolate_all();
+    let written = write_tagged_rows(ams).await;
+    nyc.take_over("shop", ["ams".into()].into(), None, soon()).await.unwrap();
+    // ams learns of the failover, but cannot finish the full sync that would replace its rows.
+    world::put(nyc, ORDERS, "lost", Some(&world::large_value())).await.unwrap();
+    world.drop_large_responses_to(Some(0));
+    world.mend_one_way(0, 1);
+    eventually("the writes are divergent", async || {
+        ams.group("shop").unwrap().ranges.iter().any(|range| range.cleaning.is_some())
+    })
+    .await;
+    world.isolate_all();
+    world.drop_large_responses_to(None);
+    ams.take_over("shop", ["nyc".into()].into(), None, soon()).await.unwrap();
+    world.cut(0, 1, false);
+    world.become_equal().await;
+    assert_eq!(rows(nyc, ORDERS).await.len(), written);
+    world.close().await;
+}
+
+/// Writes the largest batch that the cell accepts, of at most `limit` units.
+async fn write_largest(cell: &Geo, limit: usize, batch: impl Fn(usize) -> Vec<RowOp>) {
+    for size in (1..=limit).rev() {
+        match world::write(cell, batch(size)).await {
+            Ok(_) => return assert!(size < limit, "the first batch must be too large"),
+            Err(error) => assert!(matches!(error, RequestError::TooLarge { .. }), "{error}"),
+        }
+    }
+    panic!("no batch was accepted");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_largest_accepted_writes_are_replicated() {
+    let world = with_indexes(&[1, 1]).await;
+    let [ams, nyc] = [0, 1].map(|at| &world.cells[at]);
+    world.join("7d").await;
+    let keys_per_entry = LOG_SEGMENT_BYTES as usize * 3 / 4 / KEY_BYTES;
+    write_largest(ams, keys_per_entry, |tags| vec![tagged(CARTS, 0, tags)]).await;
+    world.become_equal().await;
+    write_largest(ams, keys_per_entry / 2, |rows| (1..=rows).map(|it| tagged(CARTS, it, 0)).collect()).await;
+    world.become_equal().await;
+    assert!(2 < rows(nyc, CARTS).await.len());
+    world.close().await;
+}

@@ -13,20 +13,22 @@
 //! not allow another process to take over. It also [checks](Lock::check) every second that none of
 //! them has been replaced.
 
-use skein_catalog::file;
-use skein_catalog::file::version::DirectoryVersion;
+use crate::drive;
+use skein_cell::{DriveLabel, DriveTable};
 use skein_files::{FileError, Kind};
 use skein_model::number::parse_u64;
-use skein_model::{CellId, CellVersion, HostId, StoreId};
-use skein_storage::disk::{HeldDir, RealDisk};
+use skein_model::{CellId, HostId, StoreId};
+use skein_storage::disk::HeldDir;
 use skein_storage::drives::{IDENTITY_FILE, RealDrives};
 use skein_storage::engine::{EngineError, LsmEngine};
+use skein_storage::log::{Log, LogError};
 use std::fs::{self, DirBuilder, File, OpenOptions, TryLockError};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
-use std::time::SystemTime;
+use std::sync::{Arc, mpsc};
+use std::thread;
+use std::time::{Duration, SystemTime};
 
 mod holder;
 
@@ -39,6 +41,8 @@ const IDENTITY_DRAFT: &str = "skein.id.new";
 const IDENTITY_KIND: Kind = Kind { name: "skein-directory", format: 1, bytes_max: 4096 };
 /// The name that the identity file has while a restore is in progress.
 const RESTORING_FILE: &str = "skein.restoring";
+/// How long the format check waits for an additional drive.
+const DRIVE_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 /// The lock file, held by the process that is using the directory.
 pub const LOCK_FILE: &str = "LOCK";
 
@@ -372,25 +376,49 @@ pub fn read_identity(dir: &Path) -> Result<Identity, DataDirError> {
     decode(&body).map_err(|detail| FileError::Damaged { file: path.display().to_string(), detail }.into())
 }
 
-/// Rejects a directory that needs another release. Opening the cell would detect that too, but only
-/// after it has recovered the log. Other errors are left for it to report.
+/// Rejects a directory if it or one of its additional drives needs another release. Opening the
+/// cell would detect that too, but only after it has modified other files, and it would treat the
+/// drive as failed. Other errors are left for it to report.
 pub fn check_formats(dir: &Path) -> Result<(), DataDirError> {
-    let Ok(disk) = RealDisk::open(dir) else { return Ok(()) };
-    let supported = CellVersion::supported();
-    let catalogs =
-        [file::REPLICA, file::LEARNED].map(|name| file::read_supported(&disk, name, supported).err());
-    for error in
-        DirectoryVersion::read(&disk, supported).err().into_iter().chain(catalogs.into_iter().flatten())
-    {
-        if matches!(error, FileError::UnsupportedFormat { .. } | FileError::NeedsRelease { .. }) {
-            return Err(error.into());
+    check_formats_on_drive(dir)?;
+    let table = drive::files(dir).ok().and_then(|files| DriveTable::read(&*files).ok().flatten());
+    let (Some(table), Ok(own)) = (table, read_identity(dir)) else { return Ok(()) };
+    let (sender, results) = mpsc::channel();
+    for (_, path) in table.additional() {
+        let sender = sender.clone();
+        // If the thread cannot start, opening the cell reports the drive.
+        let _ = thread::Builder::new().spawn(move || {
+            let label = drive::files(&path).ok().and_then(|files| DriveLabel::read(&*files).ok().flatten());
+            if label.is_none_or(|label| label.store == own.store) {
+                let _ = sender.send(check_formats_on_drive(&path));
+            }
+        });
+    }
+    drop(sender);
+    // A drive that hangs must not keep the server from starting.
+    Ok(std::iter::from_fn(|| results.recv_timeout(DRIVE_CHECK_TIMEOUT).ok()).collect::<Result<(), _>>()?)
+}
+
+fn check_formats_on_drive(dir: &Path) -> Result<(), FileError> {
+    let Ok(files) = drive::files(dir) else { return Ok(()) };
+    skein_cell::check_file_formats(&*files)?;
+    for name in [IDENTITY_FILE, RESTORING_FILE] {
+        if let Err(error) = skein_files::read(&dir.join(name), IDENTITY_KIND)
+            && error.is_of_other_release()
+        {
+            return Err(error);
         }
+    }
+    if let Ok(log) = drive::files(&dir.join("log"))
+        && let Err(LogError::NewerFormat { file, found, supported }) = Log::check_formats(&*log)
+    {
+        return Err(FileError::UnsupportedFormat { file, found, known: supported });
     }
     for (_, store) in RealDrives::store_dirs(dir).unwrap_or_default() {
         if let Err(EngineError::UnsupportedFormat { what, found, supported }) =
             LsmEngine::check_format(&store)
         {
-            return Err(FileError::UnsupportedFormat { file: what, found, known: supported }.into());
+            return Err(FileError::UnsupportedFormat { file: what, found, known: supported });
         }
     }
     Ok(())
@@ -426,7 +454,7 @@ fn sync_directory(dir: &Path) -> Result<(), DataDirError> {
 
 /// The body of `skein.id`: four lines of text.
 fn encode(identity: &Identity) -> String {
-    let created = SystemTime::UNIX_EPOCH + std::time::Duration::from_secs(identity.created_seconds);
+    let created = SystemTime::UNIX_EPOCH + Duration::from_secs(identity.created_seconds);
     format!(
         "host {}\ncell {}\nstore {}\ncreated {}\n",
         identity.host,

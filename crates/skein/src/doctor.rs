@@ -88,7 +88,7 @@ pub fn run(args: &DoctorArgs) -> Result<Exit, CliError> {
     let table = RealDisk::open(dir).map_or(Ok(None), |files| DriveTable::read(&files));
     let known = table.as_ref().ok().cloned().flatten().unwrap_or_default();
     let (log, store, spans) = check_drive(dir, store_id, |group| known.drive_of(group) == 0);
-    let catalog = check_catalog(dir, spans.unwrap_or_default());
+    let catalog = check_catalog(dir, spans);
     let mut exit = Exit::Done;
     let mut parts = vec![("identity", identity), ("catalog", catalog), ("log", log), ("store", store)];
     if let Ok(Err(e)) = RealDisk::open(dir).map(|it| DirectoryVersion::read(&it, CellVersion::supported())) {
@@ -244,11 +244,11 @@ fn catalog_rests_on(dir: &Path) -> Result<Option<RestsOn>, Box<dyn std::error::E
     }
 }
 
-/// Checks the catalog. `spans` gives each group's range of log entries, and is empty if the log
+/// Checks the catalog. `spans` gives each group's range of log entries, and is `None` if the log
 /// could not be read.
-fn check_catalog(dir: &Path, spans: BTreeMap<RaftGroupId, DoctorSpan>) -> Finding {
-    let is_used = !spans.is_empty();
-    let span = spans.get(&RaftGroupId::CATALOG).copied().unwrap_or_default();
+fn check_catalog(dir: &Path, spans: Option<BTreeMap<RaftGroupId, DoctorSpan>>) -> Finding {
+    let is_used = spans.as_ref().is_some_and(|spans| !spans.is_empty());
+    let span = spans.map(|spans| spans.get(&RaftGroupId::CATALOG).copied().unwrap_or_default());
     let files = match RealDisk::open(dir) {
         Ok(files) => files,
         Err(e) => return Finding::failed(&e, Exit::Failed),
@@ -289,13 +289,14 @@ fn check_catalog(dir: &Path, spans: BTreeMap<RaftGroupId, DoctorSpan>) -> Findin
     }
     notes.dedup();
     let path = files.describe(file::REPLICA);
-    let lost = span.purged.filter(|purged| reached <= *purged).map(|purged| {
+    let lost = span.and_then(|span| span.purged).filter(|purged| reached <= *purged).map(|purged| {
         format!(
             "{path}: it contains the first {reached} entries of the catalog's log, but the log begins \
          after entry {purged}"
         )
     });
-    let damage: Vec<String> = lost.into_iter().chain(behind(RaftGroupId::CATALOG, &span, rests_on)).collect();
+    let behind = span.and_then(|span| behind(RaftGroupId::CATALOG, &span, rests_on));
+    let damage: Vec<String> = lost.into_iter().chain(behind).collect();
     match newest {
         _ if !damage.is_empty() => Finding { notes, damage, ..Finding::default() },
         None if is_used => Finding {

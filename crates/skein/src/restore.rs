@@ -254,6 +254,7 @@ fn fill(
             .because("the directory already contains a database, which a restore never overwrites")
             .next("choose a new directory"));
     }
+    data_dir::check_formats(dir).map_err(refused)?;
     let _lock = data_dir::create_directory(dir).and_then(|()| Lock::take(dir)).map_err(refused)?;
     let (cohorts, rows) = (choices.cohorts.unwrap_or(snapshot.cut().cohorts), progress::row_counter());
     let [users, schedule] = [CellPart::Users, CellPart::Schedule].map(|it| !choices.without.contains(&it));

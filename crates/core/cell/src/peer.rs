@@ -13,6 +13,7 @@ pub(crate) mod disk_space;
 pub(crate) mod drives;
 pub(crate) mod facts;
 pub(crate) mod follower_reads;
+pub(crate) mod formats;
 pub(crate) mod gossip;
 pub(crate) mod groups;
 pub(crate) mod hail_file;

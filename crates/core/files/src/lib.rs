@@ -75,6 +75,11 @@ pub fn describe_format(found: u32, known: u32) -> String {
 }
 
 impl FileError {
+    /// Whether the file is intact, but needs another release.
+    pub fn is_of_other_release(&self) -> bool {
+        matches!(self, FileError::UnsupportedFormat { .. } | FileError::NeedsRelease { .. })
+    }
+
     /// Whether freeing space on the drive would help.
     pub fn is_full(&self) -> bool {
         match self {

@@ -276,6 +276,20 @@ impl Log {
         self.handle.close();
     }
 
+    /// Checks only the format versions of a log's files, without changing them.
+    ///
+    /// # Errors
+    ///
+    /// [`LogError::NewerFormat`]. Other problems are left for [`Log::open`] to report.
+    pub fn check_formats(disk: &dyn Disk) -> Result<(), LogError> {
+        let names = disk.list().unwrap_or_default();
+        let generations = names.iter().filter_map(|name| segment::parse_segment_name(name));
+        // The format is checked before the salt, so any salt will do.
+        let errors = generations.filter_map(|generation| segment::Segment::open(disk, 0, generation).err());
+        let mut errors = control::read(disk).err().into_iter().chain(errors);
+        errors.find(|error| matches!(error, LogError::NewerFormat { .. })).map_or(Ok(()), Err)
+    }
+
     /// Inspects a stopped log without changing it. The report describes its contents and any tail
     /// that would be truncated on opening.
     ///

@@ -46,6 +46,9 @@ pub fn run(args: &DriveRecoverArgs) -> Result<Exit, CliError> {
     let what = || format!("cannot recover {}", dir.display());
     let refused = |why: String| CliError::new(Exit::WrongDirectory, what()).because(why);
     let unusable = |error: DataDirError| init::trouble(what(), &dir, &error);
+    for path in [&args.drive, &dir] {
+        data_dir::check_formats(path).map_err(unusable)?;
+    }
     let without: Vec<PathBuf> = args.without.iter().map(|path| absolute(path)).collect();
     let found = DirectoryRecovery::find(&absolute(&args.drive), &without, locked_files).map_err(|why| {
         refused(why).next("nothing changed; run the command again when it can read all drives")

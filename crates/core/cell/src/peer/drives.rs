@@ -1,7 +1,7 @@
 //! Multi-drive storage (JBOD): the set of this peer's drives. Each drive has its own log and
 //! stores. `docs/internals/drives.md` describes the rules.
 
-mod files;
+pub(super) mod files;
 mod placement;
 mod recovery;
 

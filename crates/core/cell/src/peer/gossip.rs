@@ -32,7 +32,7 @@ use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
 mod hail;
-mod memory;
+pub(super) mod memory;
 mod publishing;
 mod queries;
 mod view;

@@ -24,8 +24,8 @@ use std::io;
 use std::sync::{Arc, Mutex, MutexGuard};
 use tokio::sync::Notify;
 
-const NAME: &str = "marks";
-const KIND: Kind = Kind { name: "skein-marks", format: 2, bytes_max: 1 << 20 };
+pub(super) const NAME: &str = "marks";
+pub(super) const KIND: Kind = Kind { name: "skein-marks", format: 2, bytes_max: 1 << 20 };
 /// The number of this peer's marks to keep. If another peer knows an older mark, the directory
 /// cannot be checked and is assumed to be current.
 const OWN_MAX: usize = 256;

@@ -2,8 +2,11 @@
 
 use crate::support::start::{Starting, try_start};
 use crate::support::wire::{Connection, head};
-use crate::support::{Server, get, put, remove_in_use, run, said, skein, within, without_settings};
+use crate::support::{
+    Server, get, next_release, put, remove_in_use, run, said, skein, within, without_settings,
+};
 use skein_testkit::assert_latency;
+use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
@@ -317,31 +320,91 @@ fn the_doctor_tells_when_files_of_two_directories_are_mixed_and_no_server_starts
     }
 }
 
+/// The contents of all files below a directory.
+fn contents(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
+    let paths = fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
+    let files = |path: PathBuf| match path.is_dir() {
+        true => contents(&path),
+        false => [(path.clone(), fs::read(path).unwrap())].into(),
+    };
+    paths.flat_map(files).collect()
+}
+
+/// Changes a file's format number, and corrects its checksum. Returns `None` if the file has no
+/// format number of Skein's, or if this release also reads the new one.
+fn with_other_format(file: &[u8], step: i32) -> Option<Vec<u8>> {
+    let log_headers = [(b"SKEINCTL", 72), (b"SKEINLOG", 40)];
+    if let Some((_, length)) = log_headers.into_iter().find(|(magic, _)| file.starts_with(*magic)) {
+        let mut file = file.to_vec();
+        file[8] += u8::try_from(step).ok()?;
+        let checksum = crc32c::crc32c(&[&file[..12], &file[16..length]].concat());
+        file[12..16].copy_from_slice(&checksum.to_le_bytes());
+        return Some(file);
+    }
+    let (header, body) = file.split_at(file.iter().position(|it| *it == b'\n')? + 1);
+    let mut words = String::from_utf8(header.to_vec()).ok()?.leak().split(' ');
+    let kind = skein_files::Kind { name: words.next()?, format: words.next()?.parse().ok()?, bytes_max: 0 };
+    let other = skein_files::Kind { format: kind.format.checked_add_signed(step)?, ..kind };
+    (kind.file(body) == file).then(|| other.file(body))
+}
+
 #[test]
-fn an_older_or_a_newer_format_is_not_reported_as_damage() {
+fn any_file_of_another_release_is_reported_as_such_and_nothing_changes() {
     let root = tempfile::tempdir().unwrap();
-    let dir = stopped(root.path(), "db");
-    for file in ["skein.id", "catalog", "marks", "cohorts/0000000000000001/1/STORE"] {
-        let (path, original) = (dir.join(file), fs::read(dir.join(file)).unwrap());
-        let (header, body) = original.split_at(original.iter().position(|it| *it == b'\n').unwrap() + 1);
-        let words = Vec::from_iter(String::from_utf8(header.to_vec()).unwrap().leak().split(' '));
-        let current: u32 = words[1].parse().unwrap();
-        for (format, writer) in [(current - 1, "an earlier version"), (current + 1, "a later version")] {
-            let changed = skein_files::Kind { name: words[0], format, bytes_max: 0 }.file(body);
+    let (dir, drive) = (root.path().join("db"), root.path().join("drive"));
+    let flags = ["--solo", "--init", "--log-segment", "256KiB"];
+    let server = Server::start(&flags, &dir);
+    put(&server.http, "/table/1?key=a", "1");
+    fs::create_dir(&drive).unwrap();
+    for words in [&["attach", drive.to_str().unwrap()][..], &["drain", dir.to_str().unwrap(), "--wait"]] {
+        let output = run(&[&["drive"], words, &["--url", &server.admin_url()]].concat());
+        assert!(output.status.success(), "{}", said(&output));
+    }
+    server.stop();
+
+    let (mut expected, mut tried) = (contents(root.path()), Vec::new());
+    for (path, original) in expected.clone() {
+        let name = path.strip_prefix(root.path()).unwrap().display().to_string();
+        for (step, writer) in [(-1, "an earlier version"), (1, "a later version")] {
+            let Some(changed) = with_other_format(&original, step) else { continue };
             fs::write(&path, &changed).unwrap();
-            let log = fs::read(dir.join("log/log.control")).unwrap();
-            let refused = try_start(&["--solo"], &dir).err().unwrap_or_else(|| panic!("{file}: it serves"));
-            let text = format!("{refused:?}{}", said(&doctor(&dir))).to_lowercase();
-            assert_eq!(refused.status.code(), Some(NOT_OURS), "{file}: {text}");
-            assert!(text.contains(writer) && !text.contains("damaged"), "{file}: {text}");
-            assert_eq!(fs::read(&path).unwrap(), changed);
-            if file != "marks" {
-                assert!(fs::read(dir.join("log/log.control")).unwrap() == log, "{file}: the log was opened");
+            expected.insert(path.clone(), changed);
+            let refused = try_start(&flags, &dir).err().unwrap_or_else(|| panic!("{name}: it serves"));
+            let mut outputs = vec![doctor(&dir)];
+            if path.starts_with(&drive) {
+                let new = root.path().join("new");
+                outputs.push(run(&["drive", "recover", drive.to_str().unwrap(), new.to_str().unwrap()]));
             }
+            let results = outputs.iter().map(|output| (output.status, said(output)));
+            for (status, text) in results.chain([(refused.status, refused.said)]) {
+                assert_eq!(status.code(), Some(NOT_OURS), "{name}: {text}");
+                assert!(text.contains(writer) && text.contains("nothing was changed"), "{name}: {text}");
+            }
+            assert!(contents(root.path()) == expected, "{name}: a file was modified");
+            tried.push(name.clone());
         }
         fs::write(&path, &original).unwrap();
+        expected.insert(path, original);
     }
-    assert_eq!(get(&Server::solo(&dir).http, "/table/1?key=db").status, 200);
+    for name in ["db/skein.id", "db/marks", "db/log/log.control", "drive/skein.drive", "/STORE", ".segment"] {
+        assert!(tried.iter().any(|it| it.ends_with(name)), "{name} is not among {tried:?}");
+    }
+    assert_eq!(get(&Server::start(&flags, &dir).http, "/table/1?key=a").status, 200);
+}
+
+#[test]
+fn a_restore_does_not_overwrite_the_unfinished_restore_of_a_later_release() {
+    let root = tempfile::tempdir().unwrap();
+    let [dir, target] = ["db", "backups"].map(|name| root.path().join(name).display().to_string());
+    let server = Server::solo(&root.path().join("source"));
+    let backup = run(&["backup", "create", &target, "--url", &server.admin_url()]);
+    assert!(backup.status.success(), "{}", said(&backup));
+    assert!(next_release().args(["restore", &target, &dir]).output().unwrap().status.success());
+    fs::rename(format!("{dir}/skein.id"), format!("{dir}/skein.restoring")).unwrap();
+    let before = contents(dir.as_ref());
+    let refused = run(&["restore", &target, &dir]);
+    assert_eq!(refused.status.code(), Some(NOT_OURS), "{}", said(&refused));
+    assert!(contents(dir.as_ref()) == before, "a file was modified");
 }
 
 #[test]

@@ -21,8 +21,11 @@ const LABEL: Kind = Kind { name: "skein-drive", format: 1, bytes_max: 8192 };
 const WITNESS_FILE: &str = "has-drives";
 const WITNESS: Kind = Kind { name: "skein-has-drives", format: 1, bytes_max: 0 };
 pub(super) const RECOVERY_FILE: &str = "recovery";
-pub(super) const RECOVERY_CATALOG: &str = "recovery.catalog";
+pub(crate) const RECOVERY_CATALOG: &str = "recovery.catalog";
 const RECOVERY: Kind = Kind { name: "skein-recovery", format: 2, bytes_max: 8 << 20 };
+/// The names and kinds of these files, except for the catalog.
+pub(crate) const FILES: [(&str, Kind); 4] =
+    [(TABLE_FILE, TABLE), (LABEL_FILE, LABEL), (WITNESS_FILE, WITNESS), (RECOVERY_FILE, RECOVERY)];
 
 fn read<T: DeserializeOwned>(disk: &dyn Disk, name: &str, kind: Kind) -> Result<Option<T>, FileError> {
     let decoded = small_file::read(disk, name, kind)?.map(|body| wire::decode(kind.name, &body));

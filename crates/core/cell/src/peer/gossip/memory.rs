@@ -9,8 +9,8 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
 const NAME: &str = "flock";
-const KIND: Kind = Kind { name: NAME, format: 2, bytes_max: 1 << 20 };
-const PEER_NAMES: Kind = Kind { name: "peer-names", format: 1, bytes_max: 2 << 20 };
+pub(crate) const KIND: Kind = Kind { name: NAME, format: 2, bytes_max: 1 << 20 };
+pub(crate) const PEER_NAMES: Kind = Kind { name: "peer-names", format: 1, bytes_max: 2 << 20 };
 /// The maximum number of hosts in the saved address book. Any other hosts are rediscovered through
 /// the saved ones.
 pub(super) const BOOK_MAX: usize = 4096;

@@ -450,10 +450,10 @@ impl Config {
                 self.http_addr, self.admin_addr
             )));
         }
+        let is_guarded = self.open || self.peer_tls_ca.is_some() || self.secret_file.is_some();
         let peer_addr = match &self.peer_addr {
             None if self.solo => None,
             given => {
-                let is_guarded = self.open || self.peer_tls_ca.is_some() || self.secret_file.is_some();
                 let addr = resolve("peer_addr", given.as_deref().unwrap_or(PEER_ADDR), is_guarded)?;
                 if !is_guarded && !is_loopback(addr.ip()) {
                     return Err(ConfigError::Value(format!(
@@ -496,10 +496,15 @@ impl Config {
             && peer_addr.is_some_and(|addr| is_loopback(addr.ip()))
             && self.share_peer_addr.is_none()
         {
+            let remedy = match is_guarded {
+                true => "change peer_addr, or set advertise_peer_addr to an address that leads to it",
+                false => {
+                    "create tickets for the hosts with `skein tickets`, or add --open if you trust the network"
+                }
+            };
             return Err(ConfigError::Value(format!(
                 "hail ({addr}) names another machine, which cannot reach this server because the server \
-                 listens only on localhost; create tickets for the hosts with `skein tickets`, or add \
-                 --open if you trust the network"
+                 listens only on localhost; {remedy}"
             )));
         }
         let peer_tls = match (self.peer_tls_ca, self.peer_tls_cert, self.peer_tls_key) {

@@ -426,9 +426,10 @@ async fn serve(
     if config.access == Access::Users && first_admin.is_none() && !cell.state().access.has_users() {
         let dir = args.dir.display();
         let admin = local(addrs.admin);
+        // A peer that is still joining does not know whether the cell has users.
         output::out(format_args!(
-            "the cell has no users yet; to create one: SKEIN_DIR={dir} skein user add NAME --grant all --url \
-             {admin}"
+            "every request must authenticate; to create a user: SKEIN_DIR={dir} skein user add NAME --grant \
+             all --url {admin}"
         ));
     }
     let ready_file = match ReadyFile::write(args.ready_file.clone(), addrs.http, addrs.admin, peer.as_deref())
@@ -559,6 +560,12 @@ fn local(addr: SocketAddr) -> String {
     if addr.ip().is_unspecified() { format!("localhost:{}", addr.port()) } else { addr.to_string() }
 }
 
+/// The URL of a listener, with a note if that URL hides that other machines can connect.
+fn listener(scheme: &str, addr: SocketAddr) -> String {
+    let reach = if addr.ip().is_unspecified() { " and all other addresses" } else { "" };
+    format!("{scheme}://{}{reach}", local(addr))
+}
+
 fn welcome(
     dir: &Path,
     identity: Identity,
@@ -566,8 +573,8 @@ fn welcome(
     addrs: &Addresses,
     peer: Option<&str>,
 ) -> String {
-    let (http, admin) = (local(addrs.http), local(addrs.admin));
     let scheme = config.scheme();
+    let (http, admin) = (listener(scheme, addrs.http), listener(scheme, addrs.admin));
     let open = match config.access {
         Access::Everybody => "   (open: without users, anyone on the network can change everything)",
         Access::ThisMachine | Access::Users => "",
@@ -575,7 +582,7 @@ fn welcome(
     let etcd = config
         .etcd_addrs
         .iter()
-        .map(|it| format!("{:10} {scheme}://{}\n  ", it.space.table(), local(it.addr)));
+        .map(|it| format!("{:10} {}\n  ", it.space.table(), listener(scheme, it.addr)));
     let etcd: String = etcd.collect();
     let memory = config.memory;
     let of = match config.available.source {
@@ -584,10 +591,11 @@ fn welcome(
         LimitSource::Assumed => "an assumed",
     };
     format!(
-        "skein {version}{solo}\n  host       {host}, cell {cell}\n  directory  {dir}\n  rows       {scheme}://{http}{open}\n  \
-         peers      {peers}\n  admin      {scheme}://{admin}\n  console    {scheme}://{admin}/console/\n  \
+        "skein {version}{solo}\n  host       {host}, cell {cell}\n  directory  {dir}\n  rows       {http}{open}\n  \
+         peers      {peers}\n  admin      {admin}\n  console    {scheme}://{console}/console/\n  \
          {etcd}memory     {budget} ({setting}; {of} {available})",
         version = crate::VERSION,
+        console = local(addrs.admin),
         peers = match (config.peer_addr, peer) {
             (None, _) => "no connections: this host is the whole cell".to_owned(),
             (Some(addr), text) => format!(

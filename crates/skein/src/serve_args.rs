@@ -112,11 +112,12 @@ pub struct Settings {
     /// Let web pages from these origins, such as `https://shop.example`, use the data port (CORS)
     #[arg(long, value_name = "ORIGIN", env = "SKEIN_ALLOW_ORIGIN", value_delimiter = ',')]
     pub allow_origin: Vec<String>,
-    /// Listen address of the data port; ":port" means loopback unless --open is set [default:
-    /// :7070]
+    /// Listen address of the data port; ":port" means loopback, or all addresses with --open or a
+    /// ticket [default: :7070]
     #[arg(long, visible_alias = "port", value_name = "ADDR", env = "SKEIN_HTTP_ADDR")]
     pub http_addr: Option<String>,
-    /// Listen address for administration, metrics and health checks [default: :9990]
+    /// Listen address for administration, metrics and health checks; ":port" is as for --http-addr
+    /// [default: :9990]
     #[arg(long, value_name = "ADDR", env = "SKEIN_ADMIN_ADDR")]
     pub admin_addr: Option<String>,
     /// Serve the etcd v3 API on this address, such as :2379. Repeat with SPACE= for independent

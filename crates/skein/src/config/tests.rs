@@ -54,6 +54,9 @@ fn a_ticket_is_below_the_file_and_flags() {
     assert_eq!(checked.http_addr.to_string(), "127.0.0.4:6070");
     assert_eq!(checked.share_http_addr.as_deref(), Some("db1.example:6070"));
     assert_eq!(checked.peer_addr.unwrap().port(), 1);
+    std::fs::write(dir.path().join("skein.toml"), "peer_addr = '127.0.0.4:7000'").unwrap();
+    let text = message(Config::load(None, dir.path()).unwrap().check(MACHINE));
+    assert!(text.contains("change peer_addr") && !text.contains("skein tickets"), "{text}");
     std::fs::write(dir.path().join("tls/joined.json"), "{").unwrap();
     assert!(message(Config::load(None, dir.path()).map(|_| ())).contains("joined.json"));
 }

@@ -252,12 +252,10 @@ impl PeerState {
         }
         let refused = self.client.turned_away().filter(|_| self.client.connected().is_empty());
         if self.catalog_state().atlas.is_empty() {
-            let host = self.me().host;
             return Some(refused.unwrap_or_else(|| {
-                format!(
-                    "there is no atlas; next: run `skein atlas apply --hosts {host}`, adding any other \
-                     hosts that should store rows, or restart with --solo"
-                )
+                "there is no atlas; next: once all peers are up, run `skein atlas apply --spread all` or \
+                 `skein atlas apply --hosts HOST,…`; for a single server, restart with --solo"
+                    .to_owned()
             }));
         }
         let leader = self.check_results.leader();

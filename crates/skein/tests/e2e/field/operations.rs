@@ -286,6 +286,16 @@ fn only_an_open_server_is_on_the_network_also_after_a_restart() {
 }
 
 #[test]
+fn the_startup_message_shows_which_ports_are_on_the_network() {
+    let scratch = tempfile::tempdir().unwrap();
+    let server =
+        Server::start(&["--solo", "--init", "--open", "--http-addr", ":0"], &scratch.path().join("db"));
+    let (rows, admin) = (server.wait_for_line("  rows"), server.wait_for_line("  admin"));
+    assert!(rows.contains("and all other addresses"), "{rows}");
+    assert!(admin.ends_with(&server.admin), "{admin}");
+}
+
+#[test]
 fn exports_as_of_one_time_fit_together_and_can_be_restored() {
     let scratch = tempfile::tempdir().unwrap();
     let server = Server::solo(&scratch.path().join("db"));

@@ -14,6 +14,7 @@ import hashlib
 import json
 import os
 import re
+import runpy
 import shutil
 import subprocess
 import sys
@@ -145,6 +146,13 @@ def third_party_licences(crates):
     return "\n".join(["Skein contains the following third-party work.\n", *sorted(index), "", *texts])
 
 
+def manual_files():
+    """Returns the pages of the book and the files that they link to, relative to the checkout."""
+    book = runpy.run_path(str(ROOT / "docs/book/build.py"))
+    _, pages = book["contents"]()
+    return [Path("docs/SUMMARY.md"), *pages, *book["linked_files"](pages)]
+
+
 def check_versions(version):
     """Fails unless the checkout's packages have the same version as the binary."""
     for file, line in [
@@ -192,6 +200,8 @@ class Release:
         for name in ("alerts.yml", "grafana.json"):
             put(prefix / "share/doc/skein/examples" / name, ROOT / "docs/monitoring" / name)
         put(prefix / "share/doc/skein/changelog.gz", ROOT / "CHANGELOG.md")
+        for path in manual_files():
+            put(prefix / "share/doc/skein/manual" / path, ROOT / path)
 
     def put_service(self, root, units):
         """Installs the systemd unit, and a template unit for additional servers."""

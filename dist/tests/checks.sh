@@ -52,6 +52,12 @@ check_archive() {
   (cd "$OUT" && sha256sum --quiet --check SHA256SUMS)
   grep -q '^tokio [0-9.]*: MIT' "$WORK/archive/share/doc/skein/THIRD-PARTY-LICENSES"
   grep -q 'lit-html' "$WORK/archive/share/doc/skein/THIRD-PARTY-LICENSES"
+  # Listing the linked files fails if one is missing.
+  local manual=$WORK/archive/share/doc/skein/manual
+  cp -r "$manual" manual
+  install -D "$CHECKOUT/docs/book/build.py" manual/docs/book/build.py
+  python3 -BI -c 'import runpy; book = runpy.run_path("manual/docs/book/build.py")
+assert book["linked_files"](book["contents"]()[1])'
   with_only_glibc
   start_write_stop ./skein
 }

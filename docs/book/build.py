@@ -44,6 +44,12 @@ def linked_files(pages):
     return files
 
 
+def contents():
+    """The table of contents and its pages, with paths relative to the repository's root."""
+    summary = LINK.sub(lambda it: f"[{it[1]}]({from_root(DOCS, it[2])})", (DOCS / "SUMMARY.md").read_text())
+    return summary, [Path(link) for _, link in LINK.findall(summary)]
+
+
 def write_for_language_models(summary, pages, out):
     """An index with links to the pages as Markdown, and all pages in one file."""
     tagline = (ROOT / pages[0]).read_text().split("\n\n")[1]
@@ -67,8 +73,7 @@ def main():
         sys.exit(f"{out} has other files than a book: name an empty folder")
     if not shutil.which("mdbook"):
         sys.exit("mdbook is not on the PATH: install version 0.5, or run docs/test.sh")
-    summary = LINK.sub(lambda it: f"[{it[1]}]({from_root(DOCS, it[2])})", (DOCS / "SUMMARY.md").read_text())
-    pages = [Path(link) for _, link in LINK.findall(summary)]
+    summary, pages = contents()
     with tempfile.TemporaryDirectory() as folder:
         stage = Path(shutil.copytree(HERE, Path(folder) / "book"))
         for path in [*pages, *linked_files(pages)]:

@@ -28,7 +28,7 @@ securityContext:
 {{- end }}
 
 {{- define "skein.container" -}}
-image: {{ required "set image to one that was built from dist/Containerfile" .Values.image | quote }}
+image: {{ required "set image to one that you built from the container package" .Values.image | quote }}
 securityContext:
   allowPrivilegeEscalation: false
   readOnlyRootFilesystem: true

@@ -10,6 +10,7 @@ use skein_cli::output;
 use skein_storage::disk::{Disk, HeldDir, RealDisk};
 use skein_storage::drives::{LABEL_FILE, RealDrives, absolute};
 use skein_storage::engine::EngineOptions;
+use std::cell::RefCell;
 use std::fs::TryLockError;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -46,11 +47,16 @@ pub fn run(args: &DriveRecoverArgs) -> Result<Exit, CliError> {
     let what = || format!("cannot recover {}", dir.display());
     let refused = |why: String| CliError::new(Exit::WrongDirectory, what()).because(why);
     let unusable = |error: DataDirError| init::trouble(what(), &dir, &error);
-    for path in [&args.drive, &dir] {
-        data_dir::check_formats(path).map_err(unusable)?;
-    }
+    data_dir::check_formats(&dir).map_err(unusable)?;
     let without: Vec<PathBuf> = args.without.iter().map(|path| absolute(path)).collect();
-    let found = DirectoryRecovery::find(&absolute(&args.drive), &without, locked_files).map_err(|why| {
+    let opened = RefCell::new(Vec::new());
+    let found = DirectoryRecovery::find(&absolute(&args.drive), &without, |path| {
+        opened.borrow_mut().push(path.to_owned());
+        locked_files(path)
+    });
+    // A drive of another release takes precedence, because it must not be abandoned as failed.
+    opened.take().iter().try_for_each(|path| data_dir::check_formats(path)).map_err(unusable)?;
+    let found = found.map_err(|why| {
         refused(why).next("nothing changed; run the command again when it can read all drives")
     })?;
     let (host, cell, store) = found.ids();

@@ -351,12 +351,13 @@ fn with_other_format(file: &[u8], step: i32) -> Option<Vec<u8>> {
 #[test]
 fn any_file_of_another_release_is_reported_as_such_and_nothing_changes() {
     let root = tempfile::tempdir().unwrap();
-    let (dir, drive) = (root.path().join("db"), root.path().join("drive"));
+    let [dir, drive, spare] = ["db", "drive", "spare"].map(|name| root.path().join(name));
     let flags = ["--solo", "--init", "--log-segment", "256KiB"];
     let server = Server::start(&flags, &dir);
     put(&server.http, "/table/1?key=a", "1");
-    fs::create_dir(&drive).unwrap();
-    for words in [&["attach", drive.to_str().unwrap()][..], &["drain", dir.to_str().unwrap(), "--wait"]] {
+    let [dir_path, drive_path, spare_path] = [&dir, &drive, &spare].map(|it| it.to_str().unwrap());
+    [&drive, &spare].into_iter().for_each(|it| fs::create_dir(it).unwrap());
+    for words in [&["attach", drive_path][..], &["drain", dir_path, "--wait"], &["attach", spare_path]] {
         let output = run(&[&["drive"], words, &["--url", &server.admin_url()]].concat());
         assert!(output.status.success(), "{}", said(&output));
     }
@@ -371,9 +372,9 @@ fn any_file_of_another_release_is_reported_as_such_and_nothing_changes() {
             expected.insert(path.clone(), changed);
             let refused = try_start(&flags, &dir).err().unwrap_or_else(|| panic!("{name}: it serves"));
             let mut outputs = vec![doctor(&dir)];
-            if path.starts_with(&drive) {
+            if !path.starts_with(&dir) {
                 let new = root.path().join("new");
-                outputs.push(run(&["drive", "recover", drive.to_str().unwrap(), new.to_str().unwrap()]));
+                outputs.push(run(&["drive", "recover", spare_path, new.to_str().unwrap()]));
             }
             let results = outputs.iter().map(|output| (output.status, said(output)));
             for (status, text) in results.chain([(refused.status, refused.said)]) {

@@ -372,8 +372,10 @@ async fn commit_in_parts<'a>(
     let mut parts = vec![ops];
     while let Some(mut ops) = parts.pop() {
         let Err(error) = commit(ops.clone()).await else { continue };
-        // The records of a divergent write must stay with the next operation, which replaces it.
-        let boundaries = (1..ops.len()).filter(|at| ops[at - 1].table != DIVERGENT_WRITES);
+        // The record of a divergent write must stay with the next operation, which replaces the
+        // row. Its value precedes the record and may be saved first: only records are listed.
+        let is_saved = |at: usize| ops[at].table == DIVERGENT_WRITES;
+        let boundaries = (1..ops.len()).filter(|at| !is_saved(at - 1) || is_saved(*at));
         let middle = boundaries.min_by_key(|at| at.abs_diff(ops.len() / 2));
         let Some(middle) = middle.filter(|_| error.is_too_large()) else { return Err(error) };
         parts.extend([ops.split_off(middle), ops]);

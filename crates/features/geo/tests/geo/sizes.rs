@@ -3,6 +3,7 @@
 use crate::world::{self, CARTS, LOG_SEGMENT_BYTES, ORDERS, World, eventually, json, rows, soon};
 use skein_cell::{Cell, RequestError};
 use skein_geo::Geo;
+use skein_model::system_tables::DIVERGENT_WRITES;
 use skein_model::{RowOp, TableId, WriteOp};
 use skein_values::Values;
 
@@ -56,6 +57,7 @@ async fn a_full_sync_copies_rows_whose_index_rows_exceed_a_log_entry() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "takes ten seconds or more; .ci/run includes it"]
 async fn a_new_writer_adopts_rows_whose_index_rows_exceed_a_log_entry() {
     let world = with_indexes(&[1, 1]).await;
     let [ams, nyc] = [0, 1].map(|at| &world.cells[at]);
@@ -80,6 +82,24 @@ async fn a_new_writer_adopts_rows_whose_index_rows_exceed_a_log_entry() {
     world.close().await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_divergent_value_is_saved_although_it_does_not_fit_beside_its_replacement() {
+    let world = World::open(&[1, 1]).await;
+    let [ams, nyc] = [0, 1].map(|at| &world.cells[at]);
+    let [old, new] = ["a", "b"].map(|it| format!("{:?}", it.repeat(LOG_SEGMENT_BYTES as usize * 2 / 5)));
+    world.join("7d").await;
+    world.isolate_all();
+    world::put(ams, ORDERS, "k", Some(&old)).await.unwrap();
+    nyc.take_over("shop", ["ams".into()].into(), None, soon()).await.unwrap();
+    world::put(nyc, ORDERS, "k", Some(&new)).await.unwrap();
+    world.cut(0, 1, false);
+    world.become_equal().await;
+    assert!(rows(ams, ORDERS).await == [("k".into(), new.into())]);
+    let saved = rows(ams, DIVERGENT_WRITES).await;
+    assert!(saved.len() == 2 && saved[1].1 == old);
+    world.close().await;
+}
+
 /// Writes the largest batch that the cell accepts, of at most `limit` units.
 async fn write_largest(cell: &Geo, limit: usize, batch: impl Fn(usize) -> Vec<RowOp>) {
     for size in (1..=limit).rev() {
@@ -92,6 +112,7 @@ async fn write_largest(cell: &Geo, limit: usize, batch: impl Fn(usize) -> Vec<Ro
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "takes ten seconds or more; .ci/run includes it"]
 async fn the_largest_accepted_writes_are_replicated() {
     let world = with_indexes(&[1, 1]).await;
     let [ams, nyc] = [0, 1].map(|at| &world.cells[at]);

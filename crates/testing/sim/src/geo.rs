@@ -143,7 +143,9 @@ async fn peer(stage: Rc<Stage>, index: usize) -> turmoil::Result {
     }
     let cell = Cell::open(options()?).await?;
     skein_values::start(&cell);
-    let cell = Geo::start(cell, Arc::new(wan::WanLinks { wan: stage.wan.clone(), region: number }));
+    let links =
+        wan::WanLinks { wan: stage.wan.clone(), region: number, interval_rows: stage.plan.interval_rows };
+    let cell = Geo::start(cell, Arc::new(links));
     let ((jobs, mut next_job), mut requests) = (unbounded_channel(), stage.wan.listen(number, index));
     stage.jobs.borrow_mut().insert(index, jobs);
     for _ in 0..if region.machines.len() == 1 { 2 } else { 1 } {

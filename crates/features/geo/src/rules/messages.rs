@@ -51,6 +51,12 @@ pub trait Links: Send + Sync {
         request: Bytes,
     ) -> BoxFuture<'a, Result<Bytes, String>>;
 
+    /// An additional limit on the rows that a link asks for in one interval (batch of changes). The
+    /// simulator sets it, because its backlogs are too short to be divided otherwise.
+    fn interval_rows_max(&self) -> usize {
+        usize::MAX
+    }
+
     /// Rejects an entry of [`GeoMember::at`] that these links cannot use.
     fn check(&self, _url: &str) -> Result<(), String> {
         Ok(())

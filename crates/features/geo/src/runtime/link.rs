@@ -236,7 +236,7 @@ impl GeoLink<'_> {
             divergent_writes,
             last_write,
             waits,
-            interval_rows: length.0,
+            interval_rows: length.0.min(self.cell.links.interval_rows_max()),
         };
         let (until, ranges) = (wanted.until, group.ranges.len());
         let is_sound = |it: &SiteChanges| {

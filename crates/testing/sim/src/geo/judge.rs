@@ -314,7 +314,8 @@ impl Judge<'_> {
     /// Checks that replication preserves atomicity and order. A snapshot must not contain part of a
     /// batch. If it contains a write, it must also contain the writes that finished before that
     /// write began. The check allows for a row that was written several times during a partition,
-    /// in which case only one of its versions is replicated.
+    /// in which case only one of its versions is replicated. If backlogs are divided into several
+    /// intervals, the earlier write must also have the earlier timestamp.
     fn order(&self, cell: &Remains, versions: &HeldRows) -> Result<(), String> {
         let facts = self.stage.facts.borrow();
         let Some(from) = facts.steady_from else { return Ok(()) };
@@ -329,7 +330,8 @@ impl Judge<'_> {
         for (write, whole, seen) in &copied {
             ensure!(whole <= seen, "half a batch shows from {seen} to {whole}: {write:?}");
             let is_late = |it: &&(&ClientWrite, TxClock, TxClock)| {
-                it.0.region == write.region && it.0.answered < write.invoked && *seen < it.1
+                let is_ordered = self.stage.plan.interval_rows.is_none() || it.0.origin < write.origin;
+                it.0.region == write.region && it.0.answered < write.invoked && is_ordered && *seen < it.1
             };
             let late = copied.iter().find(is_late);
             ensure!(late.is_none(), "{write:?} shows at {seen} without the earlier {late:?}");

@@ -77,6 +77,8 @@ pub struct GeoPlan {
     latency_millis: u64,
     /// The maximum clock skew between two cells.
     skew_millis: u64,
+    /// A low limit on the rows per interval, so that short backlogs are divided like long ones.
+    pub interval_rows: Option<usize>,
 }
 
 impl GeoPlan {
@@ -95,6 +97,7 @@ impl GeoPlan {
             keys: 0,
             latency_millis: rng.between(10, 120),
             skew_millis: if drill == Drill::Loss { [0, 300, 5_000][rng.below(3) as usize] } else { 0 },
+            interval_rows: None,
         }
     }
 
@@ -137,6 +140,7 @@ impl GeoPlan {
             keys: rng.between(6, 60),
             latency_millis: rng.between(10, 120),
             skew_millis: [0, 300, 5_000][rng.below(3) as usize],
+            interval_rows: (seed % 5 == 4 && bug.is_none()).then(|| 1 << rng.below(4)),
         }
     }
 }

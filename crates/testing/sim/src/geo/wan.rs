@@ -76,9 +76,14 @@ impl Wan {
 pub struct WanLinks {
     pub wan: Wan,
     pub region: usize,
+    pub interval_rows: Option<usize>,
 }
 
 impl Links for WanLinks {
+    fn interval_rows_max(&self) -> usize {
+        self.interval_rows.unwrap_or(usize::MAX)
+    }
+
     fn ask<'a>(
         &'a self,
         _: &'a str,

@@ -26,9 +26,9 @@ use std::fs::{self, DirBuilder, File, OpenOptions, TryLockError};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, mpsc};
+use std::sync::Arc;
 use std::thread;
-use std::time::{Duration, SystemTime};
+use std::time::{Duration, Instant, SystemTime};
 
 mod holder;
 
@@ -41,7 +41,7 @@ const IDENTITY_DRAFT: &str = "skein.id.new";
 const IDENTITY_KIND: Kind = Kind { name: "skein-directory", format: 1, bytes_max: 4096 };
 /// The name that the identity file has while a restore is in progress.
 const RESTORING_FILE: &str = "skein.restoring";
-/// How long the format check waits for an additional drive.
+/// How long the format check waits for the additional drives.
 const DRIVE_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 /// The lock file, held by the process that is using the directory.
 pub const LOCK_FILE: &str = "LOCK";
@@ -383,20 +383,26 @@ pub fn check_formats(dir: &Path) -> Result<(), DataDirError> {
     check_formats_on_drive(dir)?;
     let table = drive::files(dir).ok().and_then(|files| DriveTable::read(&*files).ok().flatten());
     let (Some(table), Ok(own)) = (table, read_identity(dir)) else { return Ok(()) };
-    let (sender, results) = mpsc::channel();
-    for (_, path) in table.additional() {
-        let sender = sender.clone();
-        // If the thread cannot start, opening the cell reports the drive.
-        let _ = thread::Builder::new().spawn(move || {
-            let label = drive::files(&path).ok().and_then(|files| DriveLabel::read(&*files).ok().flatten());
-            if label.is_none_or(|label| label.store == own.store) {
-                let _ = sender.send(check_formats_on_drive(&path));
-            }
-        });
+    let check = move |path: PathBuf| {
+        let label = drive::files(&path).ok().and_then(|files| DriveLabel::read(&*files).ok().flatten());
+        if label.is_some_and(|label| label.store != own.store) {
+            Ok(())
+        } else {
+            check_formats_on_drive(&path)
+        }
+    };
+    // A drive that hangs must not keep the server from starting, so each has its own thread.
+    let start = |(_, path)| thread::Builder::new().spawn(move || check(path)).ok();
+    let deadline = Instant::now() + DRIVE_CHECK_TIMEOUT;
+    for thread in Vec::from_iter(table.additional().into_iter().filter_map(start)) {
+        while !thread.is_finished() && Instant::now() < deadline {
+            thread::sleep(Duration::from_millis(1));
+        }
+        if thread.is_finished() {
+            thread.join().unwrap_or(Ok(()))?;
+        }
     }
-    drop(sender);
-    // A drive that hangs must not keep the server from starting.
-    Ok(std::iter::from_fn(|| results.recv_timeout(DRIVE_CHECK_TIMEOUT).ok()).collect::<Result<(), _>>()?)
+    Ok(())
 }
 
 fn check_formats_on_drive(dir: &Path) -> Result<(), FileError> {

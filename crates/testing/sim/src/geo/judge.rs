@@ -336,7 +336,9 @@ impl Judge<'_> {
             let late = copied.iter().find(is_late);
             ensure!(late.is_none(), "{write:?} shows at {seen} without the earlier {late:?}");
         }
-        for (_, cut) in facts.isolations.iter().filter(|_| self.cells.len() == 2) {
+        // Versions are merged only within an interval.
+        let is_one_interval = self.cells.len() == 2 && self.stage.plan.interval_rows.is_none();
+        for (_, cut) in facts.isolations.iter().filter(|_| is_one_interval) {
             for (row, writes) in &self.rows {
                 let is_within = |it: &ClientWrite| {
                     cut.start < it.invoked && it.answered < cut.end.saturating_sub(200_000)

@@ -20,7 +20,9 @@ async fn write_after(cell: &Geo, loser: Origin, op: RowOp) -> Origin {
 
 /// Waits until a read in this cell must reflect the write.
 async fn await_arrival(cell: &Geo, write: Origin) {
-    assert_eq!(cell.await_write(&[(CARTS, KeyRange::ALL)], write, soon()).await.unwrap(), Arrival::Here);
+    let arrival = cell.await_write(&[(CARTS, KeyRange::ALL)], write, soon()).await.unwrap();
+    let links = cell.group_status("shop", soon()).await.unwrap().links;
+    assert_eq!(arrival, Arrival::Here, "write {write} in cell {}: {links:#?}", cell.cell());
 }
 
 /// Asserts that the reachable cells list exactly one conflict.

@@ -179,6 +179,16 @@ impl World {
             })
             .await;
         }
+        // A cell cannot relay the writes that precede its own first copy. If a test cut the links
+        // now, a cell whose first copy was earlier would need another full sync.
+        let copied = self.cells.iter().map(|cell| cell.now().0).max();
+        for cell in &self.cells {
+            eventually("the links have passed all first copies", async || {
+                let status = cell.group_status("shop", soon()).await.unwrap();
+                status.links.iter().all(|link| copied <= link.complete_until)
+            })
+            .await;
+        }
     }
 
     /// Cuts or restores the links between two cells.

@@ -14,7 +14,7 @@
 //! them has been replaced.
 
 use crate::drive;
-use skein_cell::{DriveLabel, DriveTable};
+use skein_cell::DriveLabel;
 use skein_files::{FileError, Kind};
 use skein_model::number::parse_u64;
 use skein_model::{CellId, HostId, StoreId};
@@ -381,8 +381,7 @@ pub fn read_identity(dir: &Path) -> Result<Identity, DataDirError> {
 /// drive as failed. Other errors are left for it to report.
 pub fn check_formats(dir: &Path) -> Result<(), DataDirError> {
     check_formats_on_drive(dir)?;
-    let table = drive::files(dir).ok().and_then(|files| DriveTable::read(&*files).ok().flatten());
-    let (Some(table), Ok(own)) = (table, read_identity(dir)) else { return Ok(()) };
+    let (Some(table), Ok(own)) = (drive::table_in(dir), read_identity(dir)) else { return Ok(()) };
     let check = move |path: PathBuf| {
         let label = drive::files(&path).ok().and_then(|files| DriveLabel::read(&*files).ok().flatten());
         if label.is_some_and(|label| label.store != own.store) {

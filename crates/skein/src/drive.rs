@@ -171,7 +171,7 @@ pub fn files(dir: &Path) -> std::io::Result<Arc<dyn Disk>> {
 }
 
 /// `None` if the table cannot be read.
-fn table_in(dir: &Path) -> Option<DriveTable> {
+pub fn table_in(dir: &Path) -> Option<DriveTable> {
     DriveTable::read(&*files(dir).ok()?).ok().map(Option::unwrap_or_default)
 }
 

@@ -686,12 +686,14 @@ fn cannot_open(dir: &Path, error: &OpenError) -> CliError {
         OpenError::Log(e) => log_exit(e),
         OpenError::Drives(DrivesError::Engine(e)) | OpenError::Rows(RowsError::Engine(e)) => engine_exit(e),
         error if error.is_damage() => Exit::Damaged,
-        OpenError::Catalog(OpenCatalogError::File(
-            FileError::UnsupportedFormat { .. } | FileError::NeedsRelease { .. },
-        ))
-        | OpenError::Cohort(skein_cell::RequestError::UnsupportedFormat { .. })
-        | OpenError::DriveTable(FileError::UnsupportedFormat { .. })
-        | OpenError::PeerState(FileError::UnsupportedFormat { .. }) => Exit::WrongDirectory,
+        OpenError::Catalog(OpenCatalogError::File(e))
+        | OpenError::DriveTable(e)
+        | OpenError::PeerState(e)
+            if e.is_of_other_release() =>
+        {
+            Exit::WrongDirectory
+        }
+        OpenError::Cohort(skein_cell::RequestError::UnsupportedFormat { .. }) => Exit::WrongDirectory,
         OpenError::NotSolo { .. } | OpenError::Transport(StartError::Tls(_)) => Exit::Config,
         _ => Exit::Failed,
     };

@@ -43,7 +43,6 @@ impl IntervalLength {
 }
 
 /// Builds intervals from versions supplied in origin timestamp order.
-#[derive(Default)]
 pub(crate) struct IntervalBuilder {
     rows_max: usize,
     done: Vec<Interval>,
@@ -59,7 +58,16 @@ pub(crate) struct IntervalBuilder {
 impl IntervalBuilder {
     /// Ends each interval at the first transaction boundary after `rows_max` rows.
     pub(crate) fn new(rows_max: usize) -> IntervalBuilder {
-        IntervalBuilder { rows_max: rows_max.clamp(1, ROWS_MAX), ..IntervalBuilder::default() }
+        IntervalBuilder {
+            rows_max: rows_max.clamp(1, ROWS_MAX),
+            done: Vec::new(),
+            done_bytes: 0,
+            rows: Vec::new(),
+            positions: HashMap::new(),
+            bytes: 0,
+            examined: 0,
+            last: (TxClock::ZERO, TxClock::ZERO),
+        }
     }
 
     /// Advances to the next version. Returns `false` if the response is full and cannot include

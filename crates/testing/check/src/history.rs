@@ -162,7 +162,7 @@ pub struct Call {
     /// When the call started.
     pub invoked: Moment,
     /// When the response arrived, or [`Moment::MAX`] if there was no response.
-    pub answered: Moment,
+    pub responded: Moment,
     /// The request.
     pub asked: Asked,
     /// The response.
@@ -186,7 +186,7 @@ pub struct Merged<'a> {
     /// When the transaction was first sent.
     pub invoked: Moment,
     /// When the outcome was first reported.
-    pub answered: Moment,
+    pub responded: Moment,
     /// The outcome, if a response reported it together with the reason.
     pub answer: Option<&'a CallResult>,
 }
@@ -199,15 +199,15 @@ impl History {
     /// Records the start of a call. Until [`History::end`], its outcome counts as unknown.
     pub fn begin(&mut self, client: u64, invoked: Moment, asked: Asked) -> CallId {
         let answer = CallResult::Unknown("no response arrived".into());
-        self.calls.push(Call { client, invoked, answered: Moment::MAX, asked, answer });
+        self.calls.push(Call { client, invoked, responded: Moment::MAX, asked, answer });
         CallId(self.calls.len() - 1)
     }
 
     /// Records the response to a call.
-    pub fn end(&mut self, call: CallId, answered: Moment, answer: CallResult) {
+    pub fn end(&mut self, call: CallId, responded: Moment, answer: CallResult) {
         let call = &mut self.calls[call.0];
         // A call with an unknown outcome has no end: its effect may happen at any later time.
-        call.answered = if matches!(answer, CallResult::Unknown(_)) { Moment::MAX } else { answered };
+        call.responded = if matches!(answer, CallResult::Unknown(_)) { Moment::MAX } else { responded };
         call.answer = answer;
     }
 
@@ -225,8 +225,8 @@ impl History {
         let mut all: BTreeMap<&TxId, Merged<'_>> = BTreeMap::new();
         for call in &self.calls {
             if let Asked::Write { id, demand, changes } = &call.asked {
-                let (invoked, answered) = (call.invoked, Moment::MAX);
-                let new = Merged { demand, changes, invoked, answered, answer: None };
+                let (invoked, responded) = (call.invoked, Moment::MAX);
+                let new = Merged { demand, changes, invoked, responded, answer: None };
                 let merged = all.entry(id).or_insert(new);
                 merged.invoked = merged.invoked.min(call.invoked);
             }
@@ -237,7 +237,7 @@ impl History {
             // [`CallResult::Aborted`] is ignored: it reports a rejection without the reason.
             if matches!(call.answer, CallResult::Committed(_) | CallResult::Collision | CallResult::Stale(_))
             {
-                merged.answered = merged.answered.min(call.answered);
+                merged.responded = merged.responded.min(call.responded);
                 merged.answer = Some(&call.answer);
             }
         }

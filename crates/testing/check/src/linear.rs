@@ -49,7 +49,7 @@ pub struct RowCall {
     /// When the call started.
     pub invoked: u64,
     /// When the response arrived, or [`u64::MAX`] if there was no response but the effect is known.
-    pub answered: u64,
+    pub responded: u64,
     /// The call's effect.
     pub action: Action,
 }
@@ -99,7 +99,7 @@ pub fn check(calls: &[RowCall]) -> Result<(), String> {
     let mut writes = writes.into_iter().peekable();
     // The pending calls, ordered by response time. If call A returned before call B started, B
     // cannot be applied before A.
-    let mut waiting: BTreeSet<(u64, usize)> = (0..calls.len()).map(|n| (calls[n].answered, n)).collect();
+    let mut waiting: BTreeSet<(u64, usize)> = (0..calls.len()).map(|n| (calls[n].responded, n)).collect();
     // The pending calls that can be applied next: no pending call returned before they started.
     let mut open: Vec<usize> = Vec::new();
     let mut row = Version::default();
@@ -111,7 +111,7 @@ pub fn check(calls: &[RowCall]) -> Result<(), String> {
         open.retain(|n| {
             let fits = calls[*n].action.written().is_none() && calls[*n].action.after(row).is_some();
             if fits {
-                waiting.remove(&(calls[*n].answered, *n));
+                waiting.remove(&(calls[*n].responded, *n));
             }
             !fits
         });
@@ -124,7 +124,7 @@ pub fn check(calls: &[RowCall]) -> Result<(), String> {
                 row = after;
                 writes.next();
                 open.retain(|other| *other != n);
-                waiting.remove(&(calls[n].answered, n));
+                waiting.remove(&(calls[n].responded, n));
             }
             None => {
                 let next: Vec<&RowCall> = open.iter().map(|n| &calls[*n]).take(8).collect();
@@ -144,24 +144,24 @@ pub fn check(calls: &[RowCall]) -> Result<(), String> {
 mod tests {
     use super::*;
 
-    fn call(invoked: u64, answered: u64, action: Action) -> RowCall {
-        RowCall { invoked, answered, action }
+    fn call(invoked: u64, responded: u64, action: Action) -> RowCall {
+        RowCall { invoked, responded, action }
     }
 
     fn live(time: u64) -> Version {
         Version { time, live: true }
     }
 
-    fn write(invoked: u64, answered: u64, time: u64) -> RowCall {
-        call(invoked, answered, Action::Write(live(time)))
+    fn write(invoked: u64, responded: u64, time: u64) -> RowCall {
+        call(invoked, responded, Action::Write(live(time)))
     }
 
-    fn read(invoked: u64, answered: u64, time: u64) -> RowCall {
-        call(invoked, answered, Action::Read(if time == 0 { Version::default() } else { live(time) }))
+    fn read(invoked: u64, responded: u64, time: u64) -> RowCall {
+        call(invoked, responded, Action::Read(if time == 0 { Version::default() } else { live(time) }))
     }
 
-    fn write_if(invoked: u64, answered: u64, expected: u64, result: Result<u64, u64>) -> RowCall {
-        call(invoked, answered, Action::WriteIf { expected, result })
+    fn write_if(invoked: u64, responded: u64, expected: u64, result: Result<u64, u64>) -> RowCall {
+        call(invoked, responded, Action::WriteIf { expected, result })
     }
 
     #[test]
@@ -244,7 +244,7 @@ mod tests {
     fn possible(calls: &[RowCall]) -> bool {
         fn go(calls: &[RowCall], done: &mut Vec<bool>, row: Version) -> bool {
             let waiting: Vec<usize> = (0..calls.len()).filter(|n| !done[*n]).collect();
-            let Some(limit) = waiting.iter().map(|n| calls[*n].answered).min() else { return true };
+            let Some(limit) = waiting.iter().map(|n| calls[*n].responded).min() else { return true };
             waiting.into_iter().filter(|n| calls[*n].invoked <= limit).any(|n| {
                 let Some(after) = calls[n].action.after(row) else { return false };
                 done[n] = true;
@@ -271,7 +271,7 @@ mod tests {
                         4 => Action::Create(Some(time)),
                         _ => Action::Create(None),
                     };
-                    RowCall { invoked, answered: invoked + lasted, action }
+                    RowCall { invoked, responded: invoked + lasted, action }
                 })
                 .collect();
             proptest::prop_assert_eq!(check(&calls).is_ok(), possible(&calls), "{:?}", calls);

@@ -60,7 +60,7 @@ pub fn check(history: &History, truth: &Truth) -> Result<(), Violation> {
 
 /// A description of the call without its rows.
 fn brief(call: &Call) -> String {
-    format!("client {} at {}..{}: {:?}", call.client, call.invoked, call.answered, call.asked)
+    format!("client {} at {}..{}: {:?}", call.client, call.invoked, call.responded, call.asked)
 }
 
 /// Checks that the rows are a prefix of the table at the given timestamp, or the whole table.
@@ -108,8 +108,8 @@ impl<'a> Acknowledged<'a> {
             if let (Asked::Write { changes, .. }, CallResult::Committed(time)) = (&call.asked, &call.answer)
                 && let Some(row) = changes.keys().next()
             {
-                changes.keys().for_each(|row| rows.entry(row).or_default().push((call.answered, *time)));
-                let entry = latest.entry(call.answered).or_insert((*time, row));
+                changes.keys().for_each(|row| rows.entry(row).or_default().push((call.responded, *time)));
+                let entry = latest.entry(call.responded).or_insert((*time, row));
                 *entry = (*entry).max((*time, row));
             }
         }
@@ -124,7 +124,7 @@ impl<'a> Acknowledged<'a> {
     /// The highest timestamp among the writes to `row` acknowledged before `moment`.
     fn of_row(&self, row: &Row, moment: Moment) -> Option<TxClock> {
         let writes = self.rows.get(row)?.iter();
-        writes.filter(|(answered, _)| *answered < moment).map(|(_, time)| *time).max()
+        writes.filter(|(responded, _)| *responded < moment).map(|(_, time)| *time).max()
     }
 
     fn before(&self, moment: Moment) -> Option<(TxClock, &'a Row)> {

@@ -17,14 +17,14 @@ pub fn check(history: &History, truth: &Truth) -> Result<(), Violation> {
             (&call.asked, &call.answer)
         {
             let action = Action::Read(Version { time: time.0, live: value.is_some() });
-            let read = linear::RowCall { invoked: call.invoked, answered: call.answered, action };
+            let read = linear::RowCall { invoked: call.invoked, responded: call.responded, action };
             rows.entry(row).or_default().push(read);
         }
     }
     for merged in history.transactions().values() {
         for (row, change) in merged.changes {
             if let Some(action) = action(merged, change, truth.forgets) {
-                let call = linear::RowCall { invoked: merged.invoked, answered: merged.answered, action };
+                let call = linear::RowCall { invoked: merged.invoked, responded: merged.responded, action };
                 rows.entry(row).or_default().push(call);
             }
         }

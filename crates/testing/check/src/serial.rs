@@ -21,7 +21,7 @@ use std::collections::BTreeMap;
 struct Deed<'a> {
     what: What<'a>,
     invoked: Moment,
-    answered: Moment,
+    responded: Moment,
 }
 
 enum What<'a> {
@@ -37,7 +37,7 @@ impl std::fmt::Display for Deed<'_> {
             What::Read(row, time) => write!(f, "a read of {row:?} that found {time}")?,
             What::Scan(until) => write!(f, "a scan that shows {until}")?,
         }
-        match self.answered {
+        match self.responded {
             Moment::MAX => write!(f, " ({}..)", self.invoked),
             end => write!(f, " ({}..{end})", self.invoked),
         }
@@ -111,7 +111,7 @@ pub fn check(history: &History, truth: &Truth) -> Result<(), Violation> {
             made_of.push((number, *since, sent.changes.keys().chain(held)));
         }
         let what = What::Transaction(id, *time);
-        deeds.push(Deed { what, invoked: sent.invoked, answered: sent.answered });
+        deeds.push(Deed { what, invoked: sent.invoked, responded: sent.responded });
     }
     let mut order = Order { after: vec![Vec::new(); deeds.len()] };
     // Each version comes after the one that it replaces.
@@ -137,12 +137,12 @@ pub fn check(history: &History, truth: &Truth) -> Result<(), Violation> {
         rows.for_each(|row| saw(&mut order, number, row, truth.at(row, since).0));
     }
     for call in history.calls() {
-        let (invoked, answered) = (call.invoked, call.answered);
+        let (invoked, responded) = (call.invoked, call.responded);
         match (&call.asked, &call.answer) {
             (Asked::Read { row, at: When::Present }, CallResult::Found { time, .. }) => {
                 order.after.push(Vec::new());
                 saw(&mut order, deeds.len(), row, *time);
-                deeds.push(Deed { what: What::Read(row, *time), invoked, answered });
+                deeds.push(Deed { what: What::Read(row, *time), invoked, responded });
             }
             (
                 Asked::Scan { table, slice, at: When::Present },
@@ -159,7 +159,7 @@ pub fn check(history: &History, truth: &Truth) -> Result<(), Violation> {
                 for row in shown {
                     saw(&mut order, deeds.len(), row, truth.at(row, *until).0);
                 }
-                deeds.push(Deed { what: What::Scan(*until), invoked, answered });
+                deeds.push(Deed { what: What::Scan(*until), invoked, responded });
             }
             _ => {}
         }
@@ -179,8 +179,8 @@ pub fn check(history: &History, truth: &Truth) -> Result<(), Violation> {
 /// A chain of time nodes avoids the need for an edge per pair.
 fn add_moments(order: &mut Order, deeds: &[Deed<'_>]) {
     let mut moments: BTreeMap<Moment, usize> = BTreeMap::new();
-    for deed in deeds.iter().filter(|deed| deed.answered != Moment::MAX) {
-        moments.entry(deed.answered).or_default();
+    for deed in deeds.iter().filter(|deed| deed.responded != Moment::MAX) {
+        moments.entry(deed.responded).or_default();
     }
     for (place, node) in moments.values_mut().enumerate() {
         *node = deeds.len() + place;
@@ -190,7 +190,7 @@ fn add_moments(order: &mut Order, deeds: &[Deed<'_>]) {
         }
     }
     for (number, deed) in deeds.iter().enumerate() {
-        if let Some(node) = moments.get(&deed.answered) {
+        if let Some(node) = moments.get(&deed.responded) {
             order.add(number, *node, "which had ended before");
         }
         if let Some((_, node)) = moments.range(..deed.invoked).next_back() {

@@ -93,7 +93,7 @@ impl<P: Peer> Client<P> {
     /// Fails the run if `time` is more than half a second ahead of the true time. Applies only to
     /// runs with correct wall clocks.
     pub(super) fn check_not_ahead(&self, time: TxClock) {
-        let ahead = time.0.saturating_sub(EPOCH_MICROS + self.shared.answered());
+        let ahead = time.0.saturating_sub(EPOCH_MICROS + self.shared.responded());
         if self.shared.plan.has_correct_clocks() && 500_000 < ahead {
             self.shared.break_with(format!("the timestamp {time} is {ahead} µs ahead of the true time"));
         }
@@ -126,7 +126,7 @@ impl<P: Peer> Client<P> {
         // rollback deliberately loses acknowledged writes.
         let is_exact = self.shared.plan.has_correct_clocks() && self.shared.plan.rollback.is_none();
         if let Ok(CallResult::Found { value: None, .. }) = response
-            && let early @ 1.. = lasts_until.saturating_sub(self.shared.answered())
+            && let early @ 1.. = lasts_until.saturating_sub(self.shared.responded())
             && is_exact
         {
             return self.shared.break_with(format!("{row:?} has expired {early} µs early"));

@@ -215,7 +215,7 @@ impl Shared {
     }
 
     /// The end time to record for a call whose response arrives now.
-    pub fn answered(&self) -> Moment {
+    pub fn responded(&self) -> Moment {
         self.invoked() + self.plan.tick_millis * 1000
     }
 
@@ -239,7 +239,7 @@ impl Shared {
     /// Records the response to a client's call.
     pub fn end(&self, client: u64, call: CallId, response: CallResult) {
         self.trace.say(|| format!("client {client:x}: -> {}", brief(&response)));
-        self.history.borrow_mut().end(call, self.answered(), response);
+        self.history.borrow_mut().end(call, self.responded(), response);
     }
 
     /// Records a timestamp at which other clients may read. Zero is ignored, because no history

@@ -535,7 +535,7 @@ impl<P: Peer> Client<P> {
         let invoked = self.shared.invoked();
         let deadline = self.deadline();
         let known = self.keys.get(&key).copied();
-        let (answered, action) = match known {
+        let (responded, action) = match known {
             Some(expected) if !self.rng.one_in(3) => {
                 let value = Bytes::from(format!("{:x}.{}", self.number, self.rng.draw()));
                 // Record the call before sending it, because this process may crash after the write
@@ -543,10 +543,10 @@ impl<P: Peer> Client<P> {
                 let lost = Action::WriteIf { expected, result: Ok(0) };
                 let place = self.add_key_call(
                     &key,
-                    linear::RowCall { invoked, answered: u64::MAX, action: lost.clone() },
+                    linear::RowCall { invoked, responded: u64::MAX, action: lost.clone() },
                 );
                 let response = self.peer.put_key(&key, expected, value, deadline).await;
-                let (answered, action) = match response {
+                let (responded, action) = match response {
                     Ok(KeyResponse::Written(version)) => {
                         self.shared.count("catalog keys written");
                         self.keys.insert(key.clone(), version);
@@ -554,16 +554,16 @@ impl<P: Peer> Client<P> {
                             0 => Action::Create(Some(version)),
                             _ => Action::WriteIf { expected, result: Ok(version) },
                         };
-                        (self.shared.answered(), Some(action))
+                        (self.shared.responded(), Some(action))
                     }
                     Ok(KeyResponse::Is(version)) => {
                         self.shared.count("catalog keys found changed");
                         self.keys.insert(key.clone(), version);
                         let found = Version { time: version, live: version != 0 };
-                        (self.shared.answered(), Some(Action::Read(found)))
+                        (self.shared.responded(), Some(Action::Read(found)))
                     }
                     Err(trouble) => match self.trouble(trouble) {
-                        CallResult::Nothing(_) => (self.shared.answered(), None),
+                        CallResult::Nothing(_) => (self.shared.responded(), None),
                         _ => {
                             self.keys.remove(&key);
                             (u64::MAX, Some(lost))
@@ -573,7 +573,7 @@ impl<P: Peer> Client<P> {
                 self.shared.trace.say(|| format!("client {:x}: {key} put: {action:?}", self.number));
                 let mut keys = self.shared.keys.borrow_mut();
                 if let Some(call) = keys.get_mut(&key).and_then(|calls| calls.get_mut(place)) {
-                    *call = action.map(|action| linear::RowCall { invoked, answered, action });
+                    *call = action.map(|action| linear::RowCall { invoked, responded, action });
                 }
                 return;
             }
@@ -581,7 +581,7 @@ impl<P: Peer> Client<P> {
                 Ok((version, _)) => {
                     self.shared.count("catalog keys read");
                     self.keys.insert(key.clone(), version);
-                    (self.shared.answered(), Action::Read(Version { time: version, live: version != 0 }))
+                    (self.shared.responded(), Action::Read(Version { time: version, live: version != 0 }))
                 }
                 Err(trouble) => {
                     self.trouble(trouble);
@@ -590,7 +590,7 @@ impl<P: Peer> Client<P> {
             },
         };
         self.shared.trace.say(|| format!("client {:x}: {key} read: {action:?}", self.number));
-        self.add_key_call(&key, linear::RowCall { invoked, answered, action });
+        self.add_key_call(&key, linear::RowCall { invoked, responded, action });
     }
 
     /// Records a call. Returns its index.
@@ -667,7 +667,7 @@ pub fn check_keys(keys: &super::shared::KeyCalls) -> Result<(), String> {
         let invoked = lost.iter().map(|call| call.invoked).min().unwrap_or(0);
         known.extend(orphans.into_iter().map(|time| linear::RowCall {
             invoked,
-            answered: u64::MAX,
+            responded: u64::MAX,
             action: Action::Write(Version { time, live: true }),
         }));
         linear::check(&known).map_err(|why| format!("catalog key {key} is not linearizable: {why}"))?;

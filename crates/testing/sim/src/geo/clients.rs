@@ -27,7 +27,7 @@ pub struct ClientWrite {
     pub expires: bool,
     pub invoked: u64,
     /// When the write was acknowledged; `u64::MAX` if it was not.
-    pub answered: u64,
+    pub responded: u64,
     /// The write's origin, if the write is known to be committed.
     pub origin: Option<Origin>,
     /// Whether the write's outcome is unknown.
@@ -215,7 +215,7 @@ impl GroupClient {
             changes,
             expires,
             invoked: stage.micros(),
-            answered: u64::MAX,
+            responded: u64::MAX,
             origin: None,
             is_open: true,
             is_adopted: false,
@@ -239,7 +239,7 @@ impl GroupClient {
             stage.trace.say(|| format!("{} writes {:?}: {response:?}", region.name, write.changes));
             write.is_open = matches!(response, CallResult::Unknown(_));
             if let CallResult::Committed(time) = response {
-                (write.origin, write.answered) = (Some(Origin { time, site }), stage.micros() + TICK_MICROS);
+                (write.origin, write.responded) = (Some(Origin { time, site }), stage.micros() + TICK_MICROS);
                 stage.count("commits");
                 if let Some(plan) = copies {
                     let waits = await_copies(stage.clone(), self.cell.clone(), plan, number, time);

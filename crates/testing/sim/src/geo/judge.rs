@@ -88,7 +88,7 @@ fn add_adoptions(stage: &Stage, cells: &[Remains]) {
                 ClientWrite {
                     region,
                     changes: [(row.clone(), change.clone())].into(),
-                    answered: u64::MAX,
+                    responded: u64::MAX,
                     origin: Some(version.origin),
                     is_adopted: true,
                     copied_at: None,
@@ -288,7 +288,7 @@ impl Judge<'_> {
                 let (earlier, later) = (pair[0], pair[1]);
                 ensure!(
                     arrival(versions, row, earlier.origin) < later.origin.time
-                        && earlier.of.invoked < later.of.answered,
+                        && earlier.of.invoked < later.of.responded,
                     "two writers of {row:?}: {earlier:?} and {later:?}"
                 );
             }
@@ -331,7 +331,7 @@ impl Judge<'_> {
             ensure!(whole <= seen, "half a batch shows from {seen} to {whole}: {write:?}");
             let is_late = |it: &&(&ClientWrite, TxClock, TxClock)| {
                 let is_ordered = self.stage.plan.interval_rows.is_none() || it.0.origin < write.origin;
-                it.0.region == write.region && it.0.answered < write.invoked && is_ordered && *seen < it.1
+                it.0.region == write.region && it.0.responded < write.invoked && is_ordered && *seen < it.1
             };
             let late = copied.iter().find(is_late);
             ensure!(late.is_none(), "{write:?} shows at {seen} without the earlier {late:?}");
@@ -341,7 +341,7 @@ impl Judge<'_> {
         for (_, cut) in facts.isolations.iter().filter(|_| is_one_interval) {
             for (row, writes) in &self.rows {
                 let is_within = |it: &ClientWrite| {
-                    cut.start < it.invoked && it.answered < cut.end.saturating_sub(200_000)
+                    cut.start < it.invoked && it.responded < cut.end.saturating_sub(200_000)
                 };
                 let others = writes.iter().filter(|it| it.of.region != cell.region && is_within(it.of));
                 let travelled = others.filter(|it| held(versions, row, it.origin).is_some()).count();

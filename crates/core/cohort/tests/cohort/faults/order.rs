@@ -27,8 +27,8 @@ impl Recorder {
     }
 
     fn add(&self, key: &'static str, invoked: u64, action: Action, at: TxClock) {
-        let answered = self.tick();
-        self.calls.lock().unwrap().push((key, RowCall { invoked, answered, action }, at));
+        let responded = self.tick();
+        self.calls.lock().unwrap().push((key, RowCall { invoked, responded, action }, at));
     }
 }
 
@@ -92,14 +92,14 @@ async fn client(machine: Machine, cohort: Cohort, recorder: Recorder, seed: u64,
 /// If one call ended before another began, the first must have the earlier timestamp, even if the
 /// calls involve different rows.
 fn assert_strict(calls: &[Recorded], what: &str) {
-    let mut by_answer: Vec<&Recorded> = calls.iter().collect();
-    by_answer.sort_by_key(|(_, call, _)| call.answered);
+    let mut by_response: Vec<&Recorded> = calls.iter().collect();
+    by_response.sort_by_key(|(_, call, _)| call.responded);
     let mut by_call: Vec<&Recorded> = calls.iter().collect();
     by_call.sort_by_key(|(_, call, _)| call.invoked);
-    let mut answered = by_answer.into_iter().peekable();
+    let mut responded = by_response.into_iter().peekable();
     let mut latest = TxClock::ZERO;
     for (key, call, at) in by_call {
-        while let Some((_, _, time)) = answered.next_if(|(_, before, _)| before.answered < call.invoked) {
+        while let Some((_, _, time)) = responded.next_if(|(_, before, _)| before.responded < call.invoked) {
             latest = latest.max(*time);
         }
         let in_order = match &call.action {

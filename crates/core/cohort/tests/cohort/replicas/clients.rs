@@ -46,8 +46,8 @@ pub struct Histories {
 }
 
 impl Histories {
-    fn note(&self, key: &'static str, invoked: u64, answered: u64, action: Action) {
-        self.calls.lock().unwrap().entry(key).or_default().push(RowCall { invoked, answered, action });
+    fn note(&self, key: &'static str, invoked: u64, responded: u64, action: Action) {
+        self.calls.lock().unwrap().entry(key).or_default().push(RowCall { invoked, responded, action });
     }
 
     /// Counts the completed calls, the writes with unknown outcomes, and the retried calls.

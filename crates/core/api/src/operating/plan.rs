@@ -122,7 +122,7 @@ fn line(
             let _ = write!(text, "; an unknown amount of data to each of {}", list(&added));
         }
     }
-    if now.leader.is_some_and(|leader| !target.contains(&leader)) {
+    if now.leader.is_some() && now.leader != leader {
         sum.leaders += 1;
     }
     text.push_str(&led_by(now.leader, leader));
@@ -251,7 +251,7 @@ pub(super) mod tests {
             &format!("about 2.0KiB and 12 rows to each of {B}, {C}; led by {A}, then {C}\n"),
             &format!("to each of {D}; led by {A}, then {B}\n"),
             "cancels the move",
-            "3 copies, about 6.0KiB and 36 rows to send, 1 leader to change",
+            "3 copies, about 6.0KiB and 36 rows to send, 2 leaders to change",
             &format!("leads now:   {A} 3, {D} 1\n"),
             &format!("leads after: {A} 1, {B} 1, {C} 1, {D} 1\n"),
             &format!("holds after: {A} 2 (4.0KiB), {B} 2 (4.0KiB), {C} 2 (4.0KiB), {D} 2 (4.0KiB)\n"),

@@ -131,8 +131,8 @@ async fn change_access(view: &View<'_>, change: AccessChange) -> HttpResult<Acce
         return Err(Problem::new(
             Kind::PeersUnguarded,
             "Anyone who can reach this server's peer port could join the cell, and read or modify all \
-             data. Before adding users, join the peers with tickets (see `skein tickets`), or start them \
-             with --open if you trust the network. Nothing changed.",
+             data. Before adding users, restart all peers with --secret-file, join them with tickets (see \
+             `skein tickets`), or start them with --open if you trust the network. Nothing changed.",
         ));
     }
     // Obtain the admin handle first, because adding the first administrator revokes the anonymous

@@ -219,7 +219,7 @@ pub(crate) fn routes() -> Vec<Route> {
             (202, "Space is being reclaimed; GET returns the progress."),
         ])
         .returns(JSON, "Reclaim"),
-        Route::new(ADMIN, READ, &["/admin/status"], SEE, |r| Box::pin(status::status(r.view)))
+        Route::new(ADMIN, READ, &["/admin/status"], Needs::OneOf(&[Observe, Operate]), |r| Box::pin(status::status(r.view)))
             .summary("Get the status of the cell: its peers, cohorts, data moves and catalog.")
             .refreshes_catalog(),
         Route::new(ADMIN, READ, &["/admin/jobs"], SEE, |r| Box::pin(jobs::list(r.view, r.query)))

@@ -22,7 +22,7 @@ named! {
     CellPermission {
         /// Allows viewing status, metrics and the names of all tables.
         Observe = "observe",
-        /// Allows changing the atlas, and draining, rejoining and forgetting peers.
+        /// Allows viewing the status, changing the atlas, and managing peers and upgrades.
         Operate = "operate",
         /// Allows changing the schema and running commands on tables.
         Schema = "schema",

@@ -38,6 +38,23 @@ impl DirectoryVersion {
         found.check(supported).map(|()| Some(found))
     }
 
+    /// Makes a directory require `version`, or `supported` if that is earlier, before it receives a
+    /// copy of the catalog. A missing or damaged file is replaced. Performs blocking I/O.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the file cannot be read or written, or if it requires a later release.
+    pub fn require(disk: &dyn Disk, version: CellVersion, supported: CellVersion) -> Result<(), FileError> {
+        let found = match DirectoryVersion::read(disk, supported) {
+            Err(FileError::Damaged { .. }) => None,
+            found => found?,
+        };
+        let before = found.as_ref().map_or(CellVersion::FIRST, |it| it.required);
+        let wanted =
+            DirectoryVersion { required: version.min(supported).max(before), writer: supported.release() };
+        if found.as_ref() == Some(&wanted) { Ok(()) } else { wanted.write(disk) }
+    }
+
     pub(crate) fn check(&self, supported: CellVersion) -> Result<(), FileError> {
         if self.required <= supported {
             return Ok(());

@@ -10,6 +10,7 @@ pub use recovery::DirectoryRecovery;
 use crate::peer::disk_space::DiskSpace;
 use crate::peer::options::{CellOptions, LogOpener, OpenError};
 use crate::rules::drives::{DriveLabel, DriveTable, Geometry, OLDER_DIRECTORY, PRIMARY};
+use skein_catalog::file::version;
 use skein_model::{RaftGroupId, StoreId, locked};
 use skein_storage::blocking;
 use skein_storage::drives::{Drives, DrivesError, Mounts, ReplicaRecord};
@@ -255,7 +256,7 @@ impl DriveSet {
             let _no_more_marks = locked(&drive.marked);
             drive.log.close();
             // Ignore errors, because the recovery copy exists only if the drive had room for it.
-            for name in [files::RECOVERY_FILE, files::RECOVERY_CATALOG] {
+            for name in [files::RECOVERY_FILE, files::RECOVERY_CATALOG, version::NAME] {
                 let _ = drive.stores.small_files().remove(name);
             }
             self.erase(&drive.path, id);

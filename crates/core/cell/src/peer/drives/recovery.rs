@@ -11,7 +11,7 @@ use crate::peer::marks::SavedMarks;
 use crate::peer::state::PeerState;
 use crate::rules::drives::{DriveLabel, DriveTable, PRIMARY};
 use serde::{Deserialize, Serialize};
-use skein_catalog::file::{self, FileError, Saved};
+use skein_catalog::file::{self, FileError, Saved, version::DirectoryVersion};
 use skein_model::{CellId, CellVersion, HostId, RaftGroupId, ReplicaId, StoreId};
 use skein_storage::blocking;
 use skein_storage::disk::Disk;
@@ -81,9 +81,11 @@ impl PeerState {
         copy.time = self.wall();
         let is_new = written.as_ref().is_none_or(|it| it.catalog_at != catalog_at);
         let catalog = is_new.then(|| self.catalog.copy());
+        let supported = self.options.supported_version;
         let write = move || {
             let disk = drive.stores.small_files();
-            let catalog = catalog.map_or(Ok(()), |it| file::write(&*disk, RECOVERY_CATALOG, &it));
+            let catalog =
+                catalog.map_or(Ok(()), |it| write_catalog(&*disk, RECOVERY_CATALOG, &it, supported));
             match catalog.and_then(|()| copy.write(&*disk)) {
                 Ok(()) => *written = Some(copy),
                 // The cause is reported by the alert for a failed or full drive.
@@ -93,6 +95,18 @@ impl PeerState {
         // The task is cancelled only when the process exits.
         let _ = blocking(write).await;
     }
+}
+
+/// Writes a copy of the catalog, after the `version` file that tells other releases whether they
+/// may use it.
+fn write_catalog(
+    disk: &dyn Disk,
+    name: &str,
+    catalog: &Saved,
+    supported: CellVersion,
+) -> Result<(), FileError> {
+    DirectoryVersion::require(disk, catalog.content.state.cell_version.required, supported)?;
+    file::write(disk, name, catalog)
 }
 
 /// An additional drive that was found.
@@ -255,7 +269,8 @@ impl DirectoryRecovery {
             None => (file::LEARNED, directory.record_removal(RaftGroupId::CATALOG)),
         };
         recorded.map_err(|error| in_words(&error))?;
-        file::write(&*disk, name, &self.catalog).map_err(|error| in_words(&error))?;
+        write_catalog(&*disk, name, &self.catalog, CellVersion::supported())
+            .map_err(|error| in_words(&error))?;
         self.copy.marks.write(&*disk).map_err(|error| in_words(&error))?;
         self.write_table(directory, path)
     }

@@ -62,6 +62,9 @@ OUTCOMES, OUTCOME_BYTES_MAX = "transaction outcomes (bytes per write)", 3 * 100 
 # resharding, which together have taken eight minutes under faults.
 RESHARD_UNTIL, SETTLED_FROM = 1 / 3, 2 / 3
 DISK = "disk without outcomes (MiB)"
+# These parts of the disk use are only reported, to show where any growth comes from.
+TREES = "disk without outcomes, logs and blob files (KiB)"
+BLOBS = "blob files (MiB)"
 # The permitted ratio between the peak and the settled disk use: two copies, each with up to twice
 # the usual history.
 DISK_PEAK_MAX = 2 * 2
@@ -262,6 +265,8 @@ def measure(samples):
     samples[STORE_FILES].append(store_files)
     samples[DESCRIPTORS].append(others)
     samples[DISK].append(disk_bytes("--exclude=tx db?") >> 20)
+    samples[TREES].append(disk_bytes("--exclude=tx --exclude=log --exclude=blobs db?") >> 10)
+    samples[BLOBS].append(disk_bytes("db?/cohorts/*/*/blobs") >> 20)
     writes = len(commits) + tally["calls"] + tally["sessions"]
     samples[OUTCOMES].append(disk_bytes("db?/cohorts/*/*/tx") // max(writes, 1))
     samples[LOG].append(max(map(int, shell("du -sm db?/log | cut -f 1").split())))
@@ -343,7 +348,7 @@ def quarterly_medians(values, start):
 def check_growth(samples, minutes):
     second, last, peak = {}, {}, {}
     for name, values in samples.items():
-        medians = quarterly_medians(values, SETTLED_FROM if name == DISK else 0)
+        medians = quarterly_medians(values, SETTLED_FROM if name in (DISK, TREES, BLOBS) else 0)
         second[name], last[name], peak[name] = medians[1], medians[3], max(values)
         print(f"{name}, median of each quarter: {medians}, peak: {peak[name]}")
     assert peak[LOG] <= LOG_MIB_MAX, "a log was not reclaimed"

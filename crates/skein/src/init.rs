@@ -10,7 +10,8 @@ use std::path::Path;
 /// Runs `skein init`.
 pub fn run(args: &InitArgs) -> Result<Exit, CliError> {
     let what = || format!("cannot initialise {}", args.dir.display());
-    let initialised = data_dir::create_directory(&args.dir)
+    let initialised = data_dir::check_formats(&args.dir)
+        .and_then(|()| data_dir::create_directory(&args.dir))
         .and_then(|()| Lock::take(&args.dir))
         .and_then(|mut lock| data_dir::initialise(&args.dir, &mut lock, args.ids.host, args.ids.cell))
         .map_err(|e| trouble(what(), &args.dir, &e))?;

@@ -23,7 +23,7 @@ use skein_cli::output;
 use skein_cli::progress;
 use skein_cli::table::{Wish, about, with_wish};
 use skein_model::large::{LargeManifest, SavedChunk};
-use skein_model::{CellId, HostId, KeyRange, TableId, TxClock};
+use skein_model::{CellId, CellVersion, HostId, KeyRange, TableId, TxClock};
 use skein_server::monitor::wall_micros;
 use std::collections::BTreeSet;
 use std::io::IsTerminal as _;
@@ -213,6 +213,13 @@ fn into_directory(repository: &RepositoryArgs, choices: Choices<'_>, dir: &Path)
     );
     let mut report =
         json!({"rows": rows, "time": snapshot.at.0, "cell": cell, "host": host, "pausedApps": apps});
+    let (saved, restored) = (snapshot.cut().cell_version, CellVersion::supported());
+    if saved < restored {
+        text += &format!(
+            "\nthe new cell has version {restored}, and cannot be rolled back; to keep version {saved}, \
+             restore with Skein {saved}"
+        );
+    }
     for app in &apps {
         text += &format!(
             "\napp {app} is paused; \
@@ -334,6 +341,10 @@ async fn into_cell(args: &RestoreArgs, table: &str) -> Result<Report, CliError> 
     let what = &format!("cannot restore table {table}");
     let failed = |why: String| CliError::new(Exit::Failed, what).because(why);
     let snapshot = snapshot(&args.repository, args.at).await?;
+    let (cell, others) = (snapshot.repository.cell(), snapshot.repository.about_earlier_cells());
+    if !others.is_empty() {
+        output::err(format_args!("using the backups of cell {cell}{others}"));
+    }
     let (schema, id) =
         (snapshot.schema().map_err(cannot("restore"))?, snapshot.table(table).map_err(cannot("restore"))?);
     let mut admin = connection(&args.admin, what)?;

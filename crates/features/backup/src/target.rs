@@ -146,13 +146,17 @@ impl Target {
                 cells.insert(cell, *newest);
             }
         }
-        let all = cells.clone();
+        let (all, mut other_releases) = (cells.clone(), BTreeMap::new());
         for (cell, newest) in all.clone() {
             if cells.len() == 1 {
                 break;
             }
             let restored = match self.of(&cell).manifest(newest).await {
-                Err(BackupError::OtherRelease(_) | BackupError::Damaged { .. }) => None,
+                Err(BackupError::OtherRelease(why)) => {
+                    other_releases.insert(cell, why);
+                    None
+                }
+                Err(BackupError::Damaged { .. }) => None,
                 manifest => manifest?.cut.restored,
             };
             if let Some((from, at)) = restored {
@@ -177,6 +181,7 @@ impl Target {
                 for (cell, newest) in all {
                     text +=
                         &format!("\n{cell}, last backed up at {}", skein_api::format::moment(newest.until));
+                    text.extend(other_releases.get(&cell).map(|why| format!(": {why}")));
                 }
                 Err(BackupError::Config(text))
             }

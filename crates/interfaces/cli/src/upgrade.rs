@@ -1,14 +1,16 @@
 //! `skein upgrade finalize`: completes a rolling upgrade.
 
-use crate::admin::{connection, parse, request};
+use crate::admin::{connection, parse, unreachable};
 use crate::args::AdminArgs;
 use crate::client::Call;
 use crate::error::{CliError, Exit};
 use crate::output::{self, confirmed};
+use crate::progress;
 use crate::status::fetch;
 use clap::{Args, Subcommand};
 use http::Method;
 use skein_api::operating::upgrade_progress;
+use skein_api::peer_names::PeerLabels;
 use skein_api::status::Finalization;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
@@ -31,7 +33,11 @@ pub struct UpgradeArgs {
 #[derive(Debug, Subcommand)]
 pub enum UpgradeVerb {
     /// Enable the formats of the release that all peers run; this cannot be undone
-    #[command(alias = "finalise")]
+    #[command(
+        alias = "finalise",
+        after_help = "Waits up to a minute for all peers to confirm. If it then fails, finalisation continues \
+        in the background, and `skein status` shows the progress.\n\nExample:\n  skein upgrade finalize --yes"
+    )]
     Finalize {
         /// Do not ask for confirmation
         #[arg(long, short)]
@@ -45,8 +51,8 @@ pub async fn run(
 ) -> Result<Exit, CliError> {
     let what = "cannot finalise the upgrade";
     let mut server = connection(&admin, what)?;
+    let status = fetch(&mut server, &admin, what).await?;
     if !yes {
-        let status = fetch(&mut server, &admin, what).await?;
         let progress =
             upgrade_progress(&status).unwrap_or_else(|| "no peer is known to run a new release".to_owned());
         output::out(format_args!(
@@ -60,7 +66,14 @@ pub async fn run(
         }
     }
     let response =
-        request(&mut server, &admin, what, Call::new(Method::POST, "/admin/upgrade/finalize")).await?;
+        server.call(Call::new(Method::POST, "/admin/upgrade/finalize")).await.map_err(|error| {
+            unreachable(&admin, "finalisation may have started", &error)
+                .next("check with `skein status`; it is safe to run this command again")
+        })?;
+    if !response.status.is_success() {
+        let why = PeerLabels::new(&status.peers).substitute(&response.explanation());
+        return Err(CliError::new(Exit::Failed, what).because(why));
+    }
     let Finalization { from, to } = parse(&response, what)?;
     if from == to {
         output::out(format_args!(
@@ -70,19 +83,24 @@ pub async fn run(
     }
     let (what, deadline) =
         ("finalisation has started, but is not known to be complete", Instant::now() + TIMEOUT);
+    let spinner = progress::spinner("waiting for all peers to confirm");
     loop {
-        let status = fetch(&mut server, &admin, what).await?;
-        if Some(to) <= status.catalog.cell_version {
-            output::out(format_args!("finalised: the cell version is now {to}"));
-            return Ok(Exit::Done);
-        }
+        // A failed request is retried, because the peer may be restarting.
+        let error = match fetch(&mut server, &admin, what).await {
+            Ok(status) if Some(to) <= status.catalog.cell_version => break,
+            Ok(status) => CliError::new(Exit::Failed, what).because(
+                upgrade_progress(&status).unwrap_or_else(|| "this peer's catalog is stale".to_owned()),
+            ),
+            Err(error) => error,
+        };
         if deadline <= Instant::now() {
-            return Err(CliError::new(Exit::Failed, what)
-                .because(
-                    upgrade_progress(&status).unwrap_or_else(|| "this peer's catalog is stale".to_owned()),
-                )
-                .next(format!("run Skein {to} on every peer; finalisation then completes automatically")));
+            return Err(error.next(format!(
+                "do not roll back; finalisation completes automatically once every peer runs Skein {to}"
+            )));
         }
         sleep(Duration::from_millis(200)).await;
     }
+    drop(spinner);
+    output::out(format_args!("finalised: the cell version is now {to}"));
+    Ok(Exit::Done)
 }

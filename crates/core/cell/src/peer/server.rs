@@ -42,7 +42,9 @@ fn check_release(peer: &PeerState, other: &PeerInfo) -> Result<(), String> {
         return Ok(());
     }
     let (host, build) = (other.identity.host, &other.build);
-    Err(format!("host {host} runs Skein {build}, but the cell requires Skein {active} or later"))
+    Err(format!(
+        "host {host} runs Skein {build}, but the cell requires Skein {active} or later; upgrade that host"
+    ))
 }
 
 impl PeerServer {

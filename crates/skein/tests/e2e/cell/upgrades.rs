@@ -72,7 +72,11 @@ fn the_old_release_reads_directories_and_backups_until_the_upgrade_is_finalised(
     peer.server.kill();
     let peer = start(skein());
     assert_eq!(peer.get("/table/1?key=a").text(), "1");
-    assert!(run(&["restore", &path("backups"), &path("restored")]).status.success());
+    for (mut binary, dir, is_upgraded) in [(skein(), "restored", false), (next_release(), "upgraded", true)] {
+        let output = binary.args(["restore", &path("backups"), &path(dir)]).output().unwrap();
+        assert!(output.status.success(), "{}", said(&output));
+        assert_eq!(said(&output).contains(&format!("has version {NEW}, and cannot be rolled")), is_upgraded);
+    }
     peer.server.stop();
 
     let peer = start(next_release());
@@ -91,6 +95,7 @@ fn the_old_release_reads_directories_and_backups_until_the_upgrade_is_finalised(
     assert_eq!(refused.status.code(), Some(7));
     for text in [
         refused.said,
+        said(&run(&["init", &path(FIRST)])),
         said(&run(&["doctor", &path(FIRST)])),
         said(&run(&["restore", &path("backups"), &path("rejected")])),
         said(&run(&["restore", &path("backups"), &path("earlier"), "--at", at])),
@@ -122,4 +127,111 @@ fn the_old_release_reads_directories_and_backups_until_the_upgrade_is_finalised(
     assert!(refused.said.contains("the file holds no data; delete"), "{}", refused.said);
     std::fs::remove_file(version_file).unwrap();
     assert_eq!(start(next_release()).get("/table/1?key=a").text(), "2");
+}
+
+#[test]
+fn the_operate_permission_is_enough_to_finalise_an_upgrade() {
+    let ground = Ground::new();
+    let start = |binary| ground.start_as(binary, FIRST, None, &["--solo"]);
+    start(skein()).server.stop();
+    let peer = start(next_release());
+    let url = peer.server.admin_url();
+    let add_user = |name, permission| {
+        let mut command = skein();
+        command.args(["user", "add", name, "--grant", permission, "--url", &url]);
+        let output = command.env("SKEIN_DIR", ground.dir(FIRST)).output().unwrap();
+        assert!(output.status.success(), "{}", said(&output));
+        String::from_utf8(output.stdout).unwrap().trim().to_owned()
+    };
+    add_user("admin", "all");
+    let mut command = skein();
+    command
+        .args(["upgrade", "finalize", "--yes", "--url", &url])
+        .env("SKEIN_TOKEN", add_user("ops", "operate"));
+    assert_eq!(said(&command.output().unwrap()), format!("finalised: the cell version is now {NEW}\n"));
+}
+
+/// Follows "Roll back after finalisation" in `docs/operations/upgrade.md`.
+#[test]
+fn later_writes_can_be_restored_into_a_rolled_back_cell_that_shares_the_backup_target() {
+    let ground = Ground::new();
+    let [target, dir] = ["backups", "rolled-back"].map(|it| ground.path(it).to_str().unwrap().to_owned());
+    let succeed = |mut binary: Command, server: &Server, words: &[&str]| {
+        let output = binary.args(words).args(["--url", &server.admin_url()]).output().unwrap();
+        assert!(output.status.success(), "{}", said(&output));
+        said(&output)
+    };
+    let upgraded = ground.start_as(skein(), FIRST, None, &["--solo"]);
+    succeed(skein(), &upgraded.server, &["table", "create", "orders"]);
+    upgraded.put("/orders/a", "1");
+    succeed(skein(), &upgraded.server, &["backup", "create", &target]);
+    let listed = String::from_utf8(run(&["backup", "list", &target]).stdout).unwrap();
+    upgraded.server.stop();
+
+    let upgraded = ground.start_as(next_release(), FIRST, None, &["--solo"]);
+    assert_eq!(finalize(&upgraded).0, Some(0));
+    upgraded.put("/orders/a", "2");
+    succeed(next_release(), &upgraded.server, &["backup", "create", &target]);
+    let cell = upgraded.status()["cell"].as_str().unwrap().to_owned();
+    upgraded.server.stop();
+
+    let output = run(&["restore", &target, &dir, "--at", listed.split_whitespace().last().unwrap()]);
+    assert!(output.status.success(), "{}", said(&output));
+    let restored = Server::start(&["--solo"], Path::new(&dir));
+    succeed(skein(), &restored, &["backup", "create", &target]);
+    let replace = ["restore", &target, "--table", "orders", "--replace"];
+    assert!(succeed(next_release(), &restored, &replace).contains(&format!("add --from-cell {cell}")));
+    assert_eq!(get(&restored.http, "/orders/a").body, "1");
+    succeed(next_release(), &restored, &[&replace[..], &["--from-cell", &cell]].concat());
+    assert_eq!(get(&restored.http, "/orders/a").body, "2");
+}
+
+#[test]
+fn a_drive_and_the_directory_recovered_from_it_name_the_release_that_they_require() {
+    let ground = Ground::new();
+    let [dir, drive] = [FIRST, "drive"].map(|it| ground.path(it).to_str().unwrap().to_owned());
+    let start = |binary| ground.start_as(binary, FIRST, None, &["--solo"]);
+    let peer = start(skein());
+    peer.command(&["drive", "attach", &drive]);
+    peer.server.stop();
+    start(next_release()).server.stop();
+    start(skein()).server.stop();
+
+    let peer = start(next_release());
+    assert_eq!(finalize(&peer).0, Some(0));
+    // This change returns only after the recovery copy has been updated.
+    peer.command(&["table", "create", "orders"]);
+    peer.server.kill();
+    std::fs::remove_dir_all(&dir).unwrap();
+    let is_refused = |words: &[&str]| {
+        let output = run(words);
+        assert_eq!(output.status.code(), Some(7), "{}", said(&output));
+        assert!(said(&output).contains(&format!("use Skein {NEW} or later")), "{}", said(&output));
+    };
+    let recover = ["drive", "recover", &drive, &dir, "--yes"];
+    is_refused(&recover);
+    assert!(next_release().args(recover).output().unwrap().status.success());
+    std::fs::remove_dir_all(&drive).unwrap();
+    is_refused(&["doctor", &dir]);
+}
+
+#[test]
+fn a_choice_between_cells_names_the_release_that_their_backups_require() {
+    let ground = Ground::new();
+    let path = |name: &str| ground.path(name).to_str().unwrap().to_owned();
+    let back_up = |mut binary: Command, server: Server| {
+        let output =
+            binary.args(["backup", "create", &path("backups"), "--url", &server.admin_url()]).output();
+        assert!(output.unwrap().status.success());
+    };
+    back_up(skein(), Server::solo(&ground.path("old")));
+    assert!(
+        next_release().args(["restore", &path("backups"), &path("new")]).output().unwrap().status.success()
+    );
+    back_up(
+        next_release(),
+        Starting::spawn_as(next_release(), &["--solo"], &ground.path("new")).ready().ok().unwrap(),
+    );
+    let error = said(&run(&["restore", &path("backups"), &path("rejected")]));
+    assert!(error.contains("--from-cell") && error.contains(&format!("use Skein {NEW} or later")), "{error}");
 }

@@ -405,7 +405,7 @@ pub fn check_formats(dir: &Path) -> Result<(), DataDirError> {
 }
 
 fn check_formats_on_drive(dir: &Path) -> Result<(), FileError> {
-    let Ok(files) = drive::files(dir) else { return Ok(()) };
+    let Some(Ok(files)) = dir.is_dir().then(|| drive::files(dir)) else { return Ok(()) };
     skein_cell::check_file_formats(&*files)?;
     for name in [IDENTITY_FILE, RESTORING_FILE] {
         if let Err(error) = skein_files::read(&dir.join(name), IDENTITY_KIND)

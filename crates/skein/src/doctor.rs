@@ -91,11 +91,8 @@ pub fn run(args: &DoctorArgs) -> Result<Exit, CliError> {
     let catalog = check_catalog(dir, spans);
     let mut exit = Exit::Done;
     let mut parts = vec![("identity", identity), ("catalog", catalog), ("log", log), ("store", store)];
-    if let Ok(Err(e)) = RealDisk::open(dir).map(|it| DirectoryVersion::read(&it, CellVersion::supported())) {
-        let mut finding = Finding::failed(&e, file_exit(&e));
-        finding.notes.push("to recreate the file, delete it and start the release that ran last".to_owned());
-        parts.push(("version", finding));
-    }
+    let paths = known.additional().into_iter().map(|(_, path)| path).chain([dir.to_owned()]);
+    parts.extend(paths.filter_map(|it| Some(("version", check_version(&it)?))));
     if let Err(e) = &table {
         let mut finding = Finding::failed(e, file_exit(e));
         finding
@@ -200,6 +197,14 @@ fn lost_cohorts(dir: &Path, host: HostId, table: &DriveTable) -> Vec<String> {
     let only_here = state.known_groups().filter(|it| it.hosts.iter().eq([&host]));
     let lost = only_here.filter(|it| table.drive_of(it.group) == 0 && has_left(it.group));
     lost.map(|it| format!("the only replica of group {} was on a drive that is missing", it.group)).collect()
+}
+
+/// Returns the problem with the `version` file of a data directory or a drive, if there is one.
+fn check_version(dir: &Path) -> Option<Finding> {
+    let error = DirectoryVersion::read(&RealDisk::open(dir).ok()?, CellVersion::supported()).err()?;
+    let mut finding = Finding::failed(&error, file_exit(&error));
+    finding.notes.push("to recreate the file, delete it and start the release that ran last".to_owned());
+    Some(finding)
 }
 
 fn check_additional_drives(table: &DriveTable, store: StoreId) -> Vec<(&'static str, Finding)> {

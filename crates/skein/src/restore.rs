@@ -215,10 +215,10 @@ fn into_directory(repository: &RepositoryArgs, choices: Choices<'_>, dir: &Path)
         json!({"rows": rows, "time": snapshot.at.0, "cell": cell, "host": host, "pausedApps": apps});
     let (saved, restored) = (snapshot.cut().cell_version, CellVersion::supported());
     if saved < restored {
-        text += &format!(
-            "\nthe new cell has version {restored}, and cannot be rolled back; to keep version {saved}, \
+        output::err(format_args!(
+            "note: the new cell has version {restored}, and cannot be rolled back; to keep version {saved}, \
              restore with Skein {saved}"
-        );
+        ));
     }
     for app in &apps {
         text += &format!(

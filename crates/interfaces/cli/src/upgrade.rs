@@ -51,8 +51,8 @@ pub async fn run(
 ) -> Result<Exit, CliError> {
     let what = "cannot finalise the upgrade";
     let mut server = connection(&admin, what)?;
-    let status = fetch(&mut server, &admin, what).await?;
     if !yes {
+        let status = fetch(&mut server, &admin, what).await?;
         let progress =
             upgrade_progress(&status).unwrap_or_else(|| "no peer is known to run a new release".to_owned());
         output::out(format_args!(
@@ -71,7 +71,8 @@ pub async fn run(
                 .next("check with `skein status`; it is safe to run this command again")
         })?;
     if !response.status.is_success() {
-        let why = PeerLabels::new(&status.peers).substitute(&response.explanation());
+        let peers = fetch(&mut server, &admin, what).await.map(|it| it.peers).unwrap_or_default();
+        let why = PeerLabels::new(&peers).substitute(&response.explanation());
         return Err(CliError::new(Exit::Failed, what).because(why));
     }
     let Finalization { from, to } = parse(&response, what)?;

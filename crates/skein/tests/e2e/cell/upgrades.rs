@@ -196,6 +196,8 @@ fn a_drive_and_the_directory_recovered_from_it_name_the_release_that_they_requir
     peer.server.stop();
     start(next_release()).server.stop();
     start(skein()).server.stop();
+    std::fs::write(format!("{drive}/version"), "noise").unwrap();
+    assert!(said(&run(&["doctor", &dir])).contains(&format!("{drive}/version")));
 
     let peer = start(next_release());
     assert_eq!(finalize(&peer).0, Some(0));

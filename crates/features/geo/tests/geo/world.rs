@@ -97,7 +97,9 @@ impl World {
         let cell =
             Geo::start(Cell::open(options).await.unwrap(), Arc::new(TestLinks(id, self.network.clone())));
         self.network.lock().unwrap().cells.insert(id, cell.clone());
-        cell
+        // Act as a user, like every HTTP request. A change without a user is taken to come from a
+        // link, and returns before it applies to writes.
+        cell.with(cell.on_behalf_of("operator"))
     }
 
     /// Restarts a cell on a fresh copy of its original directory. In effect, the first call takes a

@@ -63,9 +63,12 @@ fn a_full_disk_refuses_writes_whole_goes_on_reading_and_recovers() {
     ledger.check(&everything);
     let write = ask(&server.http, "PUT", "/table/0x2?key=probe", &[], b"{\"n\":0,}");
     assert_eq!(write.status, 400, "{write:?}");
-    let write = ask(&server.http, "PUT", "/table/0x3?key=probe", &[], b"1");
-    assert_eq!(write.status, 507, "{write:?}");
-    assert!(write.text().contains("urn:skein:problem:disk-full\""), "{write:?}");
+    // The restarted server may free more than the reserve by reclaiming its log.
+    disk.leave_until_rejected(0, || {
+        let write = ask(&server.http, "PUT", "/table/0x3?key=probe", &[], b"1");
+        assert!(write.status == 200 || write.text().contains("urn:skein:problem:disk-full\""), "{write:?}");
+        write.status
+    });
 
     disk.free();
     wait_until_writable(&server);

@@ -109,7 +109,7 @@ fn a_restored_cell_distrusts_the_lost_future_and_can_move_to_other_hosts() {
     old.command(&["table", "create", "cache", "--backup", "no"]);
     old.load(100);
     old.put("/cache/a", "1");
-    old.ask("PUT", "/t/binary%00", &[("Content-Type", "a/b"), ("Expires-In", "1h")], "\0");
+    let expiring = old.ask("PUT", "/t/binary%00", &[("Content-Type", "a/b"), ("Expires-In", "1h")], "\0");
     let key_version = old.put("/catalog/k", "7").said("etag").to_owned();
     let at = back_up(&old, &[&target]).1;
     let lost = written(&old.put("/t/00000001", "1"));
@@ -121,7 +121,8 @@ fn a_restored_cell_distrusts_the_lost_future_and_can_move_to_other_hosts() {
     assert_eq!((rows(&new, None), new.get("/cache").json()), (rows(&old, Some(at)), json!([])));
     let key = new.get("/catalog/k");
     assert!(key.text() == "7" && key.said("etag") != key_version, "{key:?}");
-    assert!(new.get("/t/binary%00").number("expires-in") < 3600);
+    // A restore does not restart a TTL.
+    assert_eq!(new.get("/t?prefix=binary").json()[0]["expires"], written(&expiring) + 3_600_000_000);
     let status = |method, header, value: &str| {
         new.ask(method, "/t/00000001", &[(header, value)], if method == "PUT" { "2" } else { "" }).status
     };

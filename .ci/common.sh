@@ -2,6 +2,8 @@
 # shellcheck shell=bash
 
 export CARGO_TERM_COLOR=${CARGO_TERM_COLOR:-never}
+# Half as many as in .cargo/config.toml, because CI also runs the heavy tests and background jobs.
+export RUST_TEST_THREADS=${RUST_TEST_THREADS:-4}
 # Incremental compilation makes a first build slower, and changing the setting rebuilds every crate.
 compgen -G "${CARGO_TARGET_DIR:-target}/debug/incremental/*" >/dev/null || export CARGO_INCREMENTAL=${CARGO_INCREMENTAL:-0}
 

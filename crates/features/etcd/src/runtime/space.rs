@@ -175,21 +175,13 @@ impl Space {
         requester: Requester,
         deadline: Instant,
     ) -> Result<Response> {
-        loop {
-            let outcome = match self.is_writer_here() {
+        let attempt = || async {
+            match self.is_writer_here() {
                 true => self.ask_local_writer(request.clone(), requester.clone(), deadline).await,
                 false => self.forward(&request, &requester, deadline).boxed().await,
-            };
-            let error = match outcome {
-                Outcome::Done(Err(error)) if !request.writes() => error,
-                Outcome::Done(result) => return result,
-                Outcome::NotRun(error) => error,
-            };
-            if !error.is_unavailable() || error == Error::STALE_ACCESS || deadline <= Instant::now() + RETRY {
-                return Err(error);
             }
-            sleep(RETRY).await;
-        }
+        };
+        retry(request.writes(), deadline, attempt).await
     }
 
     async fn forward(&self, request: &Request, requester: &Requester, deadline: Instant) -> Outcome {
@@ -273,5 +265,57 @@ impl Space {
 
     pub(super) fn take_failure(&self) -> Option<Error> {
         locked(&self.writer).failure.take()
+    }
+}
+
+/// Repeats a request until it succeeds, fails permanently, or reaches its deadline.
+///
+/// The deadline can interrupt the last attempt. If that attempt cannot have written anything, and
+/// had less time than all earlier attempts together, their error replaces the timeout.
+async fn retry<F: Future<Output = Outcome>>(
+    writes: bool,
+    deadline: Instant,
+    attempt: impl Fn() -> F,
+) -> Result<Response> {
+    let (start, mut previous) = (Instant::now(), None);
+    loop {
+        let is_short = deadline - Instant::now() < start.elapsed();
+        let error = match attempt().await {
+            Outcome::Done(Err(error)) if !writes => error,
+            Outcome::Done(result) => return result,
+            Outcome::NotRun(error) => error,
+        };
+        if !error.is_unavailable() || error == Error::STALE_ACCESS || deadline <= Instant::now() + RETRY {
+            return Err(previous.filter(|_| is_short && error == Error::TIMED_OUT).unwrap_or(error));
+        }
+        previous = Some(error);
+        sleep(RETRY).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use tokio::time::sleep_until;
+
+    /// The error of a request whose attempts fail at once until `stall`, and then time out.
+    async fn error_of(writes: bool, stall: Duration) -> Option<Error> {
+        let (stall, deadline) = (Instant::now() + stall, Instant::now() + Duration::from_secs(5));
+        let attempt = || async {
+            if Instant::now() < stall {
+                return Outcome::NotRun(Error::NO_LEADER);
+            }
+            sleep_until(deadline).await;
+            Outcome::Done(Err(Error::TIMED_OUT))
+        };
+        retry(writes, deadline, attempt).await.err()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_interrupted_last_attempt_does_not_hide_the_cause() {
+        assert_eq!(error_of(false, Duration::from_secs(4)).await, Some(Error::NO_LEADER));
+        assert_eq!(error_of(false, Duration::from_secs(1)).await, Some(Error::TIMED_OUT));
+        // The write may have run, so the client must not be told that it has not.
+        assert_eq!(error_of(true, Duration::from_secs(4)).await, Some(Error::TIMED_OUT));
     }
 }

@@ -270,8 +270,9 @@ impl Space {
 
 /// Repeats a request until it succeeds, fails permanently, or reaches its deadline.
 ///
-/// The deadline can interrupt the last attempt. If that attempt cannot have written anything, and
-/// had less time than all earlier attempts together, their error replaces the timeout.
+/// The deadline can interrupt the last attempt at any step, and each step reports a different
+/// temporary error. If that attempt cannot have written anything, and had less time than all
+/// earlier attempts together, the error of the preceding attempt is therefore returned instead.
 async fn retry<F: Future<Output = Outcome>>(
     writes: bool,
     deadline: Instant,
@@ -285,8 +286,10 @@ async fn retry<F: Future<Output = Outcome>>(
             Outcome::Done(result) => return result,
             Outcome::NotRun(error) => error,
         };
-        if !error.is_unavailable() || error == Error::STALE_ACCESS || deadline <= Instant::now() + RETRY {
-            return Err(previous.filter(|_| is_short && error == Error::TIMED_OUT).unwrap_or(error));
+        if !error.is_unavailable() || error == Error::STALE_ACCESS {
+            return Err(error);
+        } else if deadline <= Instant::now() + RETRY {
+            return Err(previous.filter(|_| is_short).unwrap_or(error));
         }
         previous = Some(error);
         sleep(RETRY).await;
@@ -298,24 +301,40 @@ mod tests {
     use super::*;
     use tokio::time::sleep_until;
 
-    /// The error of a request whose attempts fail at once until `stall`, and then time out.
-    async fn error_of(writes: bool, stall: Duration) -> Option<Error> {
-        let (stall, deadline) = (Instant::now() + stall, Instant::now() + Duration::from_secs(5));
+    fn cause() -> Error {
+        Error::new(code::UNAVAILABLE, "a table is missing")
+    }
+
+    /// The error of a request with a 5 s deadline. Its attempts fail at once with `cause` for
+    /// `seconds`. The next attempt ends with `last` at the deadline.
+    async fn error_of(writes: bool, seconds: u64, last: impl Fn() -> Outcome) -> Error {
+        let [stall, deadline] = [seconds, 5].map(|it| Instant::now() + Duration::from_secs(it));
         let attempt = || async {
             if Instant::now() < stall {
-                return Outcome::NotRun(Error::NO_LEADER);
+                return Outcome::NotRun(cause());
             }
             sleep_until(deadline).await;
-            Outcome::Done(Err(Error::TIMED_OUT))
+            last()
         };
-        retry(writes, deadline, attempt).await.err()
+        retry(writes, deadline, attempt).await.unwrap_err()
     }
 
     #[tokio::test(start_paused = true)]
     async fn an_interrupted_last_attempt_does_not_hide_the_cause() {
-        assert_eq!(error_of(false, Duration::from_secs(4)).await, Some(Error::NO_LEADER));
-        assert_eq!(error_of(false, Duration::from_secs(1)).await, Some(Error::TIMED_OUT));
-        // The write may have run, so the client must not be told that it has not.
-        assert_eq!(error_of(true, Duration::from_secs(4)).await, Some(Error::TIMED_OUT));
+        for error in [Error::TIMED_OUT, Error::LEADER_FAILED, Error::NO_LEADER] {
+            let failed = || Outcome::Done(Err(error.clone()));
+            assert_eq!(error_of(false, 4, failed).await, cause());
+            assert_eq!(error_of(false, 1, failed).await, error);
+            assert_eq!(error_of(true, 4, || Outcome::NotRun(error.clone())).await, cause());
+            // The write may have run, so the client must not be told that it has not.
+            assert_eq!(error_of(true, 4, failed).await, error);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_error_that_is_not_retried_is_never_replaced() {
+        for error in [Error::TOO_MANY_OPS, Error::STALE_ACCESS] {
+            assert_eq!(error_of(false, 4, || Outcome::NotRun(error.clone())).await, error);
+        }
     }
 }

@@ -169,8 +169,8 @@ pub struct Chunk {
     pub next: Bytes,
 }
 
-/// A snapshot that is being received. Dropping it discards the data, at the latest when the state
-/// machine is next opened.
+/// A snapshot that is being received. Dropping it discards the data and frees its space, because
+/// the replica may catch up from the log and never stage another snapshot.
 pub trait Staging: Send + 'static {
     /// Adds the next chunk. The group passes each chunk once, in order.
     fn write(&mut self, chunk: Bytes) -> impl Future<Output = Result<(), MachineError>> + Send;

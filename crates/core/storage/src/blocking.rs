@@ -146,7 +146,7 @@ impl Pauses {
 /// thread's other tasks are moved to another thread.
 ///
 /// Panics when called from within a [`tokio::task::LocalSet`] on a multi-threaded runtime.
-pub(crate) fn blocking_here<T>(work: impl FnOnce() -> T) -> T {
+pub fn blocking_here<T>(work: impl FnOnce() -> T) -> T {
     match Handle::try_current().map(|handle| handle.runtime_flavor()) {
         Ok(RuntimeFlavor::MultiThread) => {
             let mut result = None;

@@ -38,7 +38,7 @@ pub enum DrivesError {
         source: io::Error,
     },
     /// There is no staged store to promote: none has been created since startup, or it has already
-    /// been promoted or removed.
+    /// been promoted, removed or dropped.
     #[error("group {group} has no staged store to promote; stage one first")]
     NotStaged {
         /// The group.
@@ -90,14 +90,18 @@ pub trait Drives: Send + Sync + 'static {
     fn open(&self, group: RaftGroupId) -> Result<Arc<dyn Engine>, DrivesError>;
 
     /// Creates an empty staged store. The current one stays in use until [`Drives::promote`]. A
-    /// store staged earlier is discarded. A restart discards staged stores.
+    /// store staged earlier can no longer be promoted.
+    ///
+    /// Unless the store has been promoted, dropping its last handle or view deletes it, which
+    /// blocks. A restart also deletes it, and a call that fails leaves nothing behind.
     fn stage(&self, group: RaftGroupId) -> Result<Arc<dyn Engine>, DrivesError>;
 
     /// Makes the staged store the group's current store, durably and atomically: after a crash at
     /// any point, either the old or the new store is current. Existing handles to the staged store
     /// remain valid.
     ///
-    /// The caller first makes everything in the staged store durable with [`Engine::checkpoint`].
+    /// The caller first makes everything in the staged store durable with [`Engine::checkpoint`],
+    /// and holds a handle to it during the call.
     fn promote(&self, group: RaftGroupId) -> Result<(), DrivesError>;
 
     /// The ID or removal record of the group's replica on this peer. Returns `None` if there has

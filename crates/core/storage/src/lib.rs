@@ -17,4 +17,4 @@ pub mod small_file;
 
 mod blocking;
 
-pub use blocking::{Unfinished, Urgency, blocking, blocking_if_large, in_background};
+pub use blocking::{Unfinished, Urgency, blocking, blocking_here, blocking_if_large, in_background};

@@ -322,6 +322,7 @@ def check_data(tokens):
     until(f"the app's counts to be {counts}", lambda: client.values("/counts") == counts)
     until("equal rows in the second cell", lambda: remote.values("/accounts") == client.values("/accounts"))
     until("all sessions to expire", lambda: not client.values("/sessions"))
+    until("abandoned snapshots to be deleted", lambda: not any(Path().glob("db?/cohorts/*/*.incoming")))
     # History is pinned until the next scheduled backup.
     until("the sessions' space to be reclaimed", lambda: disk_bytes("db?/cohorts/*/*/blobs") < 1 << 20, 900)
     until("deleted files to be closed", lambda: not open_deleted_files())

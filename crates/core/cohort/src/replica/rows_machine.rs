@@ -14,7 +14,7 @@ use skein_storage::engine::Engine;
 use skein_storage::rows::{
     Changes, Commit, Export, ExportPosition, Import, ImportError, Rows, RowsError, TxOutcome, TxRecord, Write,
 };
-use skein_storage::{Urgency, blocking, in_background};
+use skein_storage::{Urgency, blocking, blocking_here, in_background};
 use std::sync::{Arc, Mutex};
 use tokio::time::Instant;
 
@@ -434,13 +434,10 @@ impl Machine for RowsMachine {
     async fn stage(&self) -> Result<RowsStaging, MachineError> {
         let (drives, group, shortage) = (self.drives.clone(), self.group, self.shortage.clone());
         off_thread("stage a store", move || {
-            let free = || drives.free_bytes().unwrap_or(u64::MAX);
-            shortage.begin(free(), false)?;
-            // Staging discards anything left over from the previous attempt.
-            let engine = drives.stage(group).map_err(|e| machine_error_of(e.into()))?;
-            let begun = shortage.begin(free(), true)?;
+            let begun = shortage.begin(drives.free_bytes().unwrap_or(u64::MAX))?;
+            let engine = shortage.note(begun, drives.stage(group).map_err(|e| machine_error_of(e.into())))?;
             let import = Import::begin(engine.clone()).map_err(import_error)?;
-            Ok(RowsStaging { engine, import: Some(import), begun, shortage })
+            Ok(RowsStaging { engine: Some(engine), import: Some(import), begun, shortage })
         })
         .await
     }
@@ -474,7 +471,7 @@ fn finish(
     group: RaftGroupId,
 ) -> Result<(Rows, Predecessor), MachineError> {
     let position = position_at(place.clone()).map_err(|e| MachineError::Refused(e.to_string()))?;
-    let import = staged.import.take().ok_or_else(cut_short)?;
+    let (engine, import) = staged.engine.take().zip(staged.import.take()).ok_or_else(cut_short)?;
     // Read the last entry that took effect from the source replica's applied state, which was
     // copied with the store.
     let counted = match import.applied() {
@@ -482,7 +479,7 @@ fn finish(
         None => Predecessor::default(),
     };
     import.finish(position, Some(with_head(counted, &place))).map_err(import_error)?;
-    let rows = Rows::open(staged.engine).map_err(machine_error)?;
+    let rows = Rows::open(engine).map_err(machine_error)?;
     drives.promote(group).map_err(|error| match machine_error_of(error.into()) {
         // It is unknown whether the staged store has replaced the old one, so treat the error as
         // fatal. A restart resolves the ambiguity.
@@ -550,13 +547,24 @@ impl skein_raft::View for RowsView {
     }
 }
 
-/// A store that is being filled.
+/// A store that is being filled. Dropping it deletes the store.
 pub(crate) struct RowsStaging {
-    engine: Arc<dyn Engine>,
+    /// `None` once the store is being promoted or deleted.
+    engine: Option<Arc<dyn Engine>>,
     /// `None` while a chunk is being written. Remains `None` if the write was interrupted.
     import: Option<Import>,
     begun: Begun,
     shortage: Arc<Shortage>,
+}
+
+impl Drop for RowsStaging {
+    fn drop(&mut self) {
+        if let Some(engine) = self.engine.take() {
+            // Delete the store before returning, so that the next attempt finds the space free.
+            let handles = (engine, self.import.take());
+            blocking_here(|| drop(handles));
+        }
+    }
 }
 
 impl skein_raft::Staging for RowsStaging {

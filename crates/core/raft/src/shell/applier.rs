@@ -221,6 +221,8 @@ impl<M: Machine> Applier<M> {
                 }
                 Err(error) => return Err(error.into()),
             }
+        } else {
+            drop(staged);
         }
         drop(alone);
         // The receiving task may be gone.

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex, MutexGuard, Weak};
 
 /// In-memory drives. Clones share the same state.
 ///
@@ -29,7 +29,7 @@ pub struct MemDrives {
 #[derive(Default)]
 struct MemStores {
     current: Option<Arc<MemEngine>>,
-    staged: Option<Arc<MemEngine>>,
+    staged: Weak<MemEngine>,
     replica_record: Option<ReplicaRecord>,
 }
 
@@ -56,7 +56,7 @@ impl MemDrives {
 
     /// The staged store of a group, if there is one.
     pub fn staged(&self, group: RaftGroupId) -> Option<Arc<MemEngine>> {
-        self.lock().get(&group)?.staged.clone()
+        self.lock().get(&group)?.staged.upgrade()
     }
 
     /// Sets whether the drives are full. While they are full, all stores (including those created
@@ -65,8 +65,8 @@ impl MemDrives {
         self.full.store(full, Ordering::Relaxed);
         self.log.set_capacity(if full { 0 } else { u64::MAX });
         let stores = self.lock();
-        let engines = stores.values().flat_map(|stores| [&stores.current, &stores.staged]).flatten();
-        engines.for_each(|engine| engine.set_full(full));
+        let engines = stores.values().flat_map(|stores| [stores.current.clone(), stores.staged.upgrade()]);
+        engines.flatten().for_each(|engine| engine.set_full(full));
     }
 
     fn new_engine(&self) -> Arc<MemEngine> {
@@ -109,7 +109,7 @@ impl MemDrives {
             let survives = |(group, stores): (&RaftGroupId, &MemStores)| {
                 let current =
                     stores.current.as_ref().map(|engine| Arc::new(engine.crash_in_checkpoint(flushed)));
-                (*group, MemStores { current, staged: None, replica_record: stores.replica_record })
+                (*group, MemStores { current, staged: Weak::new(), replica_record: stores.replica_record })
             };
             // Stores are copied before the disks, because a store must never be ahead of the
             // log.
@@ -159,14 +159,16 @@ impl Drives for MemDrives {
     }
 
     fn stage(&self, group: RaftGroupId) -> Result<Arc<dyn Engine>, DrivesError> {
-        Ok(self.lock().entry(group).or_default().staged.insert(self.new_engine()).clone())
+        let engine = self.new_engine();
+        self.lock().entry(group).or_default().staged = Arc::downgrade(&engine);
+        Ok(engine)
     }
 
     fn promote(&self, group: RaftGroupId) -> Result<(), DrivesError> {
         let mut all = self.lock();
-        let stores = all.get_mut(&group).filter(|stores| stores.staged.is_some());
-        let stores = stores.ok_or(DrivesError::NotStaged { group })?;
-        stores.current = stores.staged.take();
+        let stores = all.get_mut(&group).ok_or(DrivesError::NotStaged { group })?;
+        let staged = std::mem::take(&mut stores.staged).upgrade();
+        stores.current = Some(staged.ok_or(DrivesError::NotStaged { group })?);
         Ok(())
     }
 
@@ -186,7 +188,7 @@ impl Drives for MemDrives {
 
     fn remove(&self, group: RaftGroupId) -> Result<(), DrivesError> {
         if let Some(stores) = self.lock().get_mut(&group) {
-            (stores.current, stores.staged) = (None, None);
+            (stores.current, stores.staged) = (None, Weak::new());
         }
         Ok(())
     }

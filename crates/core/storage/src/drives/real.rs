@@ -59,6 +59,9 @@ pub struct RealDrives {
 #[derive(Default)]
 struct Stores {
     current: Option<Store>,
+    /// The store that was staged last. Until it is promoted, it deletes itself when its last handle
+    /// is dropped. Nothing else may delete it: of two concurrent deletions, one could remove the
+    /// marker before the other has removed the files.
     staged: Option<Store>,
     /// The highest generation found at startup or created since.
     newest: u64,
@@ -67,7 +70,7 @@ struct Stores {
 
 struct Store {
     generation: u64,
-    /// The store's directory, if the store has been opened since startup.
+    /// The directory of a current store that has been opened since startup.
     dir: Option<HeldDir>,
     /// A weak reference to the engine, if it is still open.
     open: StoreRef,
@@ -373,15 +376,16 @@ impl Drives for RealDrives {
         let dir = group_dir(self.cohorts.path(), group);
         let stores = self.stores(group);
         let mut stores = lock(&stores);
-        if let Some(Store { generation, open, .. }) = stores.staged.take() {
-            Stores::give_up(&dir, generation, &open);
-        }
+        stores.staged = None;
         make_dir(&dir)?;
         let generation = stores.newest + 1;
         stores.newest = generation;
-        put_mark(&dir, generation, INCOMING)?;
-        let (engine, staged) = self.open_store(&dir, generation)?;
-        stores.staged = Some(staged);
+        let (engine, staged) = put_mark(&dir, generation, INCOMING)
+            .and_then(|()| self.open_store(&dir, generation))
+            .inspect_err(|_| Stores::give_up(&dir, generation, &StoreRef::default()))?;
+        staged.open.delete_when_unused();
+        // Do not hold the directory open, because it may be deleted at any time.
+        stores.staged = Some(Store { dir: None, ..staged });
         Ok(engine)
     }
 
@@ -390,9 +394,15 @@ impl Drives for RealDrives {
         let stores = self.stores(group);
         let mut stores = lock(&stores);
         let stores = &mut *stores;
-        let staged = stores.staged.as_ref().ok_or(DrivesError::NotStaged { group })?;
+        let staged = stores.staged.as_mut().ok_or(DrivesError::NotStaged { group })?;
         // The directory entry must be durable before the marker is removed.
         sync_dir(&dir)?;
+        // From here on the store may be current after a crash, even if this call fails.
+        if !staged.open.keep() {
+            return Err(DrivesError::NotStaged { group });
+        }
+        let path = dir.join(staged.generation.to_string());
+        staged.dir = Some(HeldDir::open(&path).map_err(io_error("open", &path))?);
         let mark = mark(&dir, staged.generation, INCOMING);
         match fs::remove_file(&mark) {
             // Ignore `NotFound`, which means that an earlier attempt already removed the marker.
@@ -465,8 +475,12 @@ impl Drives for RealDrives {
         for generation in found.generations.difference(&found.marked) {
             put_mark(&dir, *generation, REMOVED)?;
         }
-        for store in [stores.staged.take(), stores.current.take()].into_iter().flatten() {
-            Stores::give_up(&dir, store.generation, &store.open);
+        if let Some(staged) = stores.staged.take() {
+            // A failed promotion may have cancelled its deletion.
+            staged.open.delete_when_unused();
+        }
+        if let Some(Store { generation, open, .. }) = stores.current.take() {
+            Stores::give_up(&dir, generation, &open);
         }
         Ok(())
     }

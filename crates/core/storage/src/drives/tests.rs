@@ -23,7 +23,8 @@ fn a_staged_store_takes_the_place_of_the_current_one_when_promoted(drives: &dyn 
     assert!(matches!(drives.promote(GROUP), Err(DrivesError::NotStaged { group: GROUP })));
     let old = drives.open(GROUP).unwrap();
     put(&*old, "old", 1);
-    put(&*drives.stage(GROUP).unwrap(), "given up", 1);
+    put(&*drives.stage(GROUP).unwrap(), "abandoned", 1);
+    assert!(matches!(drives.promote(GROUP), Err(DrivesError::NotStaged { group: GROUP })));
     let new = drives.stage(GROUP).unwrap();
     put(&*new, "new", 5);
     assert_eq!(value(&*drives.open(GROUP).unwrap()).as_deref(), Some("old"));
@@ -103,7 +104,8 @@ fn a_crash_in_memory_forgets_what_was_staged_or_not_checkpointed() {
     let mut batch = WriteBatch::new();
     batch.push(Keyspace::Head, Bytes::from_static(b"key"), Bytes::from_static(b"written"));
     drives.open(GROUP).unwrap().write(batch, 2).unwrap();
-    put(&*drives.stage(GROUP).unwrap(), "staged", 9);
+    let staged = drives.stage(GROUP).unwrap();
+    put(&*staged, "staged", 9);
     let file = drives.small_files().create("fact", 512).unwrap();
     file.write_at(b"x", 0).unwrap();
     for (image, kept) in [(drives.crash(0), None), (drives.killed(), Some(b'x'))] {
@@ -146,6 +148,39 @@ fn drives_on_disk_replace_a_store_whole_and_delete_what_nobody_uses() {
 }
 
 #[test]
+fn a_staged_store_is_deleted_with_its_last_handle_unless_it_was_promoted() {
+    let dir = tempfile::tempdir().unwrap();
+    let drives = real(dir.path());
+    put(&*drives.open(GROUP).unwrap(), "old", 1);
+    put(&*drives.stage(GROUP).unwrap(), "abandoned", 2);
+    assert_eq!(names(dir.path(), GROUP), ["1"]);
+
+    // A handle that is dropped late deletes only its own generation.
+    let late = drives.stage(GROUP).unwrap();
+    let new = drives.stage(GROUP).unwrap();
+    put(&*new, "new", 5);
+    drop(late);
+    assert_eq!(names(dir.path(), GROUP), ["1", "4", "4.incoming"]);
+    drives.promote(GROUP).unwrap();
+    drop((new, drives));
+    assert_eq!(names(dir.path(), GROUP), ["4"]);
+    assert_eq!(value(&*real(dir.path()).open(GROUP).unwrap()).as_deref(), Some("new"));
+}
+
+#[test]
+fn a_staged_store_that_cannot_be_created_leaves_nothing_behind() {
+    let dir = tempfile::tempdir().unwrap();
+    let drives = real(dir.path());
+    drives.open(GROUP).unwrap();
+    // Make the creation fail partway, as it would on a full disk.
+    let next = dir.path().join(format!("cohorts/{:016x}/2", GROUP.0));
+    std::fs::create_dir(&next).unwrap();
+    std::fs::write(next.join("head"), b"not a directory").unwrap();
+    assert!(drives.stage(GROUP).is_err());
+    assert_eq!(names(dir.path(), GROUP), ["1"]);
+}
+
+#[test]
 fn a_store_that_is_used_by_a_view_only_is_still_the_same_store() {
     let dir = tempfile::tempdir().unwrap();
     let drives = real(dir.path());
@@ -169,7 +204,10 @@ fn whatever_moment_a_crash_cuts_a_promotion_or_a_removal_the_store_is_the_old_or
     {
         let drives = real(dir.path());
         put(&*drives.open(GROUP).unwrap(), "old", 1);
-        put(&*drives.stage(GROUP).unwrap(), "new", 5);
+        let staged = drives.stage(GROUP).unwrap();
+        put(&*staged, "new", 5);
+        // A process that is killed drops nothing.
+        std::mem::forget(staged);
     }
     let keep = tempfile::tempdir().unwrap();
     let saved = keep.path().join("2");

@@ -186,28 +186,29 @@ type Delete = Box<dyn FnOnce() + Send + Sync>;
 struct DirGuard {
     dir: PathBuf,
     delete: Option<Delete>,
-    is_given_up: AtomicBool,
+    is_discarded: AtomicBool,
 }
 
 impl DirGuard {
     /// Creates a guard that never deletes the directory.
     fn keeping(dir: &Path) -> DirGuard {
-        DirGuard { dir: dir.to_owned(), delete: None, is_given_up: AtomicBool::new(false) }
+        DirGuard { dir: dir.to_owned(), delete: None, is_discarded: AtomicBool::new(false) }
     }
 
     /// Creates a guard that calls `delete` if the engine is discarded.
     fn deleting(dir: &Path, delete: Delete) -> DirGuard {
-        DirGuard { dir: dir.to_owned(), delete: Some(delete), is_given_up: AtomicBool::new(false) }
+        DirGuard { dir: dir.to_owned(), delete: Some(delete), is_discarded: AtomicBool::new(false) }
     }
 
-    fn delete(&self) {
-        self.is_given_up.store(true, Ordering::Release);
+    /// Sets whether the directory is deleted when the guard is dropped.
+    fn set_discarded(&self, is_discarded: bool) {
+        self.is_discarded.store(is_discarded, Ordering::Release);
     }
 }
 
 impl std::ops::Drop for DirGuard {
     fn drop(&mut self) {
-        if self.is_given_up.load(Ordering::Acquire)
+        if self.is_discarded.load(Ordering::Acquire)
             && let Some(delete) = self.delete.take()
         {
             delete();

@@ -29,29 +29,23 @@ struct Short {
     /// The free space at the start of the attempt, in bytes.
     free: u64,
     until: Instant,
-    /// Whether the attempt's leftover data has been deleted.
-    clean: bool,
 }
 
 impl Shortage {
-    /// Checks whether an attempt may start with `free` bytes available. `clean` indicates that data
-    /// left by earlier attempts has been deleted; otherwise the caller deletes it and checks again.
-    /// Fails if the last attempt recently ran out of space and free space has not increased.
-    pub(super) fn begin(&self, free: u64, clean: bool) -> Result<Begun, MachineError> {
+    /// Checks whether an attempt may start with `free` bytes available. Fails if the last attempt
+    /// recently ran out of space and free space has not increased.
+    pub(super) fn begin(&self, free: u64) -> Result<Begun, MachineError> {
         let now = Instant::now();
-        if let Some(short) = &mut *locked(&self.0)
+        if let Some(short) = *locked(&self.0)
             && free <= short.free
             && now < short.until
         {
-            short.clean |= clean;
-            if short.clean {
-                probe::reached(Probe::CopyPutOff);
-                let why = format!(
-                    "an earlier copy did not fit into {} bytes of free space, and {free} are free now",
-                    short.free
-                );
-                return Err(MachineError::Full(why));
-            }
+            probe::reached(Probe::CopyPutOff);
+            let why = format!(
+                "an earlier copy did not fit into {} bytes of free space, and {free} are free now",
+                short.free
+            );
+            return Err(MachineError::Full(why));
         }
         Ok(Begun { at: now, free })
     }
@@ -61,7 +55,7 @@ impl Shortage {
         if let Err(MachineError::Full(_)) = &step {
             let rest = (begun.at.elapsed() * REST).clamp(REST_MIN, REST_MAX);
             let until = Instant::now() + rest;
-            *locked(&self.0) = Some(Short { free: begun.free, until, clean: false });
+            *locked(&self.0) = Some(Short { free: begun.free, until });
         }
         step
     }

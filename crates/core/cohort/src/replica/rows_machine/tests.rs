@@ -3,8 +3,8 @@ use crate::replica::change_log::ChangeLogs;
 use crate::rules::entry::{EntryBuilder, EntryLeadership, Step, Write as RowWrite};
 use proptest::prelude::*;
 use skein_model::{ContentType, TableId, Value, VersionInfo};
-use skein_storage::drives::MemDrives;
-use skein_storage::engine::MemEngine;
+use skein_storage::drives::{MemDrives, RealDrives};
+use skein_storage::engine::{EngineOptions, MemEngine};
 use skein_storage::rows::Digest;
 use tokio::sync::Semaphore;
 
@@ -14,7 +14,7 @@ fn machine_on(engine: Arc<MemEngine>) -> RowsMachine {
     machine_with(engine, MemDrives::new())
 }
 
-fn machine_with(engine: Arc<MemEngine>, drives: MemDrives) -> RowsMachine {
+fn machine_with(engine: Arc<MemEngine>, drives: impl Drives) -> RowsMachine {
     let pins = crate::replica::pins::Pins::new(crate::KEPT_FOR);
     let (rows, scans) = (Rows::open(engine).unwrap(), Arc::new(Semaphore::new(1)));
     let shared = Arc::new(Shared::new(
@@ -220,4 +220,28 @@ async fn a_copy_that_met_a_full_drive_is_not_begun_again_at_once_unless_there_is
     }
     let mut staged = to.stage().await.unwrap();
     staged.write(chunk.bytes).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn a_cancelled_snapshot_transfer_leaves_no_files() {
+    use skein_raft::{Staging as _, View as _};
+    let from = machine_on(Arc::default());
+    let mut writer = Writer::default();
+    writer.entry(&[(0, 0), (1, 0)]);
+    from.apply(&writer.entries).await.unwrap();
+    let chunk = from.view().await.unwrap().chunk(&[], 1 << 20).unwrap().unwrap();
+
+    let dir = tempfile::tempdir().unwrap();
+    let to = machine_with(Arc::default(), RealDrives::open(dir.path(), EngineOptions::default()).unwrap());
+    let files = || std::fs::read_dir(dir.path().join("cohorts/0000000000000001")).unwrap().count();
+    let mut staged = to.stage().await.unwrap();
+    staged.write(chunk.bytes).await.unwrap();
+    let transfer = tokio::spawn(async move {
+        let _staged = staged;
+        std::future::pending::<()>().await
+    });
+    assert_eq!(files(), 2, "the store and its marker");
+    transfer.abort();
+    assert!(transfer.await.unwrap_err().is_cancelled());
+    assert_eq!(files(), 0);
 }

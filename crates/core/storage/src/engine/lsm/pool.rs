@@ -316,15 +316,15 @@ impl StoreRef {
     }
 
     /// Schedules the engine's directory for deletion once the engine is no longer in use. Returns
-    /// false if the engine is already unused, in which case the caller must delete the directory.
+    /// false, and changes nothing, if the engine is already unused.
     pub(crate) fn delete_when_unused(&self) -> bool {
-        match self.0.upgrade() {
-            Some(shared) => {
-                shared.dir_guard.delete();
-                true
-            }
-            None => false,
-        }
+        self.0.upgrade().map(|shared| shared.dir_guard.set_discarded(true)).is_some()
+    }
+
+    /// Cancels [`StoreRef::delete_when_unused`]. Returns false if it is too late, because the
+    /// engine is already unused.
+    pub(crate) fn keep(&self) -> bool {
+        self.0.upgrade().map(|shared| shared.dir_guard.set_discarded(false)).is_some()
     }
 }
 

@@ -59,10 +59,13 @@ pub struct RealDrives {
 #[derive(Default)]
 struct Stores {
     current: Option<Store>,
-    /// The store that was staged last. Until it is promoted, it deletes itself when its last handle
-    /// is dropped. Nothing else may delete it: of two concurrent deletions, one could remove the
-    /// marker before the other has removed the files.
+    /// The store that was staged last. Until its promotion begins, it deletes itself when its last
+    /// handle is dropped. Nothing else may delete it then: of two concurrent deletions, one could
+    /// remove the marker before the other has removed the files.
     staged: Option<Store>,
+    /// Whether the promotion of `staged` has begun but not succeeded. The store no longer deletes
+    /// itself, and may have lost its marker.
+    is_promoting: bool,
     /// The highest generation found at startup or created since.
     newest: u64,
     replica_record: Option<ReplicaRecord>,
@@ -322,6 +325,16 @@ impl Stores {
         Ok(Stores { current, newest, replica_record: found.replica_record(dir)?, ..Stores::default() })
     }
 
+    /// Ensures that the staged store, if any, is deleted once it is no longer in use.
+    fn discard_staged(&mut self, dir: &Path) -> Result<(), DrivesError> {
+        if let Some(staged) = self.staged.as_ref().filter(|_| self.is_promoting) {
+            put_mark(dir, staged.generation, INCOMING)?;
+            Stores::give_up(dir, staged.generation, &staged.open);
+        }
+        (self.staged, self.is_promoting) = (None, false);
+        Ok(())
+    }
+
     /// Deletes a store once it is no longer in use. The store must have a marker or be older than
     /// the current store, so that it is cleaned up at the next startup if this deletion does not
     /// complete.
@@ -376,7 +389,7 @@ impl Drives for RealDrives {
         let dir = group_dir(self.cohorts.path(), group);
         let stores = self.stores(group);
         let mut stores = lock(&stores);
-        stores.staged = None;
+        stores.discard_staged(&dir)?;
         make_dir(&dir)?;
         let generation = stores.newest + 1;
         stores.newest = generation;
@@ -401,6 +414,7 @@ impl Drives for RealDrives {
         if !staged.open.keep() {
             return Err(DrivesError::NotStaged { group });
         }
+        stores.is_promoting = true;
         let path = dir.join(staged.generation.to_string());
         staged.dir = Some(HeldDir::open(&path).map_err(io_error("open", &path))?);
         let mark = mark(&dir, staged.generation, INCOMING);
@@ -411,6 +425,7 @@ impl Drives for RealDrives {
             }
             _ => sync_dir(&dir)?,
         }
+        stores.is_promoting = false;
         let superseded = std::mem::replace(&mut stores.current, stores.staged.take());
         if let Some(Store { generation, open, .. }) = superseded {
             Stores::give_up(&dir, generation, &open);
@@ -475,10 +490,7 @@ impl Drives for RealDrives {
         for generation in found.generations.difference(&found.marked) {
             put_mark(&dir, *generation, REMOVED)?;
         }
-        if let Some(staged) = stores.staged.take() {
-            // A failed promotion may have cancelled its deletion.
-            staged.open.delete_when_unused();
-        }
+        stores.discard_staged(&dir)?;
         if let Some(Store { generation, open, .. }) = stores.current.take() {
             Stores::give_up(&dir, generation, &open);
         }

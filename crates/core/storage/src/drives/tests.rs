@@ -181,6 +181,28 @@ fn a_staged_store_that_cannot_be_created_leaves_nothing_behind() {
 }
 
 #[test]
+fn a_store_whose_promotion_failed_is_deleted_by_the_next_attempt_or_by_a_removal() {
+    let dir = tempfile::tempdir().unwrap();
+    let drives = real(dir.path());
+    drives.open(GROUP).unwrap();
+    for generation in ["2", "3"] {
+        let staged = drives.stage(GROUP).unwrap();
+        let marker = format!("{generation}.incoming");
+        assert_eq!(names(dir.path(), GROUP), ["1", generation, &marker]);
+        // The call fails, but the marker is gone afterwards.
+        let marker = dir.path().join(format!("cohorts/{:016x}/{marker}", GROUP.0));
+        std::fs::remove_file(&marker).unwrap();
+        std::fs::create_dir(&marker).unwrap();
+        assert!(drives.promote(GROUP).is_err());
+        std::fs::remove_dir(&marker).unwrap();
+        drop(staged);
+        assert_eq!(names(dir.path(), GROUP), ["1", generation], "a restart would find it current");
+    }
+    drives.remove(GROUP).unwrap();
+    assert_eq!(names(dir.path(), GROUP), [""; 0]);
+}
+
+#[test]
 fn a_store_that_is_used_by_a_view_only_is_still_the_same_store() {
     let dir = tempfile::tempdir().unwrap();
     let drives = real(dir.path());

@@ -100,7 +100,19 @@ impl Repository {
                 going.push(file.clone());
             }
         }
-        (pruned.deleted, pruned.waiting) = (gone.len() + going.len(), waiting.len());
+        for folder in ["runs", "backups"] {
+            for (file, size) in self.partial_files(folder).await? {
+                if due.contains(&file) {
+                    self.delete_partial(file).await?;
+                    pruned.deleted += 1;
+                    pruned.freed_bytes += size;
+                } else {
+                    waiting.push(file);
+                }
+            }
+        }
+        pruned.deleted += gone.len() + going.len();
+        pruned.waiting = waiting.len();
         // Keep an old list of marked files while any of them is still awaiting deletion. Otherwise
         // their grace period would restart.
         if !waiting.iter().any(|file| due.contains(file)) {
@@ -180,5 +192,21 @@ mod tests {
         assert!(repository.list("trash").await.unwrap().is_empty());
         repository.delete(&repository.run(1, 0).file).await.unwrap();
         assert!(prune(8).await.is_err());
+    }
+
+    #[tokio::test]
+    async fn the_file_of_an_interrupted_write_is_deleted_after_a_day() {
+        let dir = tempfile::tempdir().unwrap();
+        let repository = Target::open(dir.path().to_str().unwrap(), None, false).unwrap().of("c");
+        let prune = async |now| repository.prune("0d".parse().unwrap(), day(now), true).await.unwrap();
+        write(&repository, Kind::Full, 1, 1).await;
+        let partial = dir.path().join(format!("{}#1", repository.run(1, 1).file));
+        std::fs::write(&partial, "abc").unwrap();
+        assert_eq!(prune(1).await, Pruned { waiting: 1, ..Pruned::default() });
+        assert!(partial.exists(), "the write may still be in progress");
+        assert_eq!(prune(2).await, Pruned { deleted: 1, freed_bytes: 3, waiting: 0 });
+        assert!(!partial.exists());
+        assert_eq!(repository.verify(Depth::Sizes, &|_| ()).await.unwrap().sound.all().len(), 1);
+        assert!(repository.list("trash").await.unwrap().is_empty());
     }
 }

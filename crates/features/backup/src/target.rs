@@ -25,8 +25,11 @@ use object_store::{ObjectStore, ObjectStoreExt, RetryConfig};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use skein_model::CellVersion;
+use skein_storage::blocking;
 use std::collections::{BTreeMap, BTreeSet};
+use std::io;
 use std::ops::Range;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 /// The maximum number of concurrent small requests.
@@ -400,6 +403,55 @@ impl Repository {
             .try_collect()
             .await
             .map_err(|e| self.target.error("", e))
+    }
+
+    /// Lists the temporary files of incomplete writes in a folder, with their sizes. In a
+    /// directory, `object_store` writes a file as `NAME#N` and then renames it. It neither lists
+    /// nor deletes such files, so an interrupted write would otherwise leave one there forever.
+    pub(crate) async fn partial_files(&self, folder: &str) -> Result<BTreeMap<String, u64>, BackupError> {
+        if self.target.device.is_none() {
+            return Ok(BTreeMap::new());
+        }
+        let folder = format!("{}/{folder}", self.cell);
+        self.in_directory(folder.clone(), move |path| {
+            let mut files = BTreeMap::new();
+            for entry in std::fs::read_dir(path)? {
+                let entry = entry?;
+                let name = entry.file_name().to_string_lossy().into_owned();
+                // A write that has completed in the meantime has no metadata under this name.
+                if name.split_once('#').is_some_and(|(_, number)| number.parse::<u64>().is_ok())
+                    && let Ok(metadata) = entry.metadata()
+                {
+                    files.insert(format!("{folder}/{name}"), metadata.len());
+                }
+            }
+            Ok(files)
+        })
+        .await
+    }
+
+    /// Deletes one of the [`Repository::partial_files`].
+    pub(crate) async fn delete_partial(&self, file: String) -> Result<(), BackupError> {
+        self.in_directory(file, std::fs::remove_file).await
+    }
+
+    /// Runs a file system operation on a name in a directory target. A missing file or folder is
+    /// not an error.
+    async fn in_directory<T: Default + Send + 'static>(
+        &self,
+        name: String,
+        operation: impl FnOnce(PathBuf) -> io::Result<T> + Send + 'static,
+    ) -> Result<T, BackupError> {
+        let path = Path::new(&self.target.address).join(&name);
+        let result = blocking(move || operation(path)).await;
+        match result.unwrap_or_else(|error| Err(io::Error::other(error))) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(T::default()),
+            result => result.map_err(|error| BackupError::Target {
+                target: self.target.address.clone(),
+                why: format!("{name}: {error}"),
+                passing: false,
+            }),
+        }
     }
 
     pub(crate) async fn size(&self, file: &str) -> Result<u64, BackupError> {

@@ -130,6 +130,12 @@ fn an_interrupted_backup_and_an_interrupted_restore_resume() {
     let interrupted = Process(skein().args(slowly).spawn().unwrap());
     within(|| files_in(&target, "unfinished").pop());
     drop(interrupted);
+    // The kill may have interrupted a write. That file is not reused, and pruning would report it.
+    for run in files_in(&target, "runs") {
+        if run.file_name().unwrap().to_string_lossy().contains('#') {
+            fs::remove_file(run).unwrap();
+        }
+    }
     let first_run = files_in(&target, "runs").remove(0);
     peer.ask("DELETE", "/table/2?key=000", &[], "");
     assert_eq!(back_up(&peer, &[&target, "--key-file", &key]).0, "full increment");

@@ -146,11 +146,9 @@ fn unshare(path: &Path) -> io::Result<()> {
     if std::fs::metadata(path)?.nlink() < 2 {
         return Ok(());
     }
-    let mut copy = path.as_os_str().to_owned();
-    copy.push(".copy");
-    std::fs::copy(path, &copy)?;
-    File::open(&copy)?.sync_all()?;
-    std::fs::rename(&copy, path)
+    let mut copy = skein_files::Draft::begin(path)?;
+    io::copy(&mut File::open(path)?, &mut copy)?;
+    copy.finish()
 }
 
 impl Disk for RealDisk {
@@ -267,5 +265,20 @@ mod tests {
         assert!(disk.describe("b").ends_with("made/on/demand/b"));
         disk.remove("b").unwrap();
         assert!(disk.list().unwrap().is_empty());
+    }
+
+    #[test]
+    #[cfg(target_os = "linux")]
+    fn a_failed_copy_of_a_hard_linked_file_leaves_nothing_behind() {
+        let dir = tempfile::tempdir().unwrap();
+        let (disk, path) = (RealDisk::open(dir.path()).unwrap(), |name| dir.path().join(name));
+        std::fs::write(path("a"), "old").unwrap();
+        std::fs::hard_link(path("a"), path("link")).unwrap();
+        std::os::unix::fs::symlink("/dev/full", path("a.new")).unwrap();
+        assert_eq!(disk.open("a").err().map(|error| error.kind()), Some(io::ErrorKind::StorageFull));
+        assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 2);
+
+        disk.open("a").unwrap().write_at(b"n", 0).unwrap();
+        assert_eq!(["a", "link"].map(|name| std::fs::read_to_string(path(name)).unwrap()), ["nld", "old"]);
     }
 }

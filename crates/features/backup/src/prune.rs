@@ -100,15 +100,13 @@ impl Repository {
                 going.push(file.clone());
             }
         }
-        for folder in ["runs", "backups"] {
-            for (file, size) in self.partial_files(folder).await? {
-                if due.contains(&file) {
-                    self.delete_partial(file).await?;
-                    pruned.deleted += 1;
-                    pruned.freed_bytes += size;
-                } else {
-                    waiting.push(file);
-                }
+        for (file, size) in self.partial_files().await? {
+            if due.contains(&file) {
+                self.delete_partial(file).await?;
+                pruned.deleted += 1;
+                pruned.freed_bytes += size;
+            } else {
+                waiting.push(file);
             }
         }
         pruned.deleted += gone.len() + going.len();
@@ -200,12 +198,17 @@ mod tests {
         let repository = Target::open(dir.path().to_str().unwrap(), None, false).unwrap().of("c");
         let prune = async |now| repository.prune("0d".parse().unwrap(), day(now), true).await.unwrap();
         write(&repository, Kind::Full, 1, 1).await;
-        let partial = dir.path().join(format!("{}#1", repository.run(1, 1).file));
-        std::fs::write(&partial, "abc").unwrap();
-        assert_eq!(prune(1).await, Pruned { waiting: 1, ..Pruned::default() });
-        assert!(partial.exists(), "the write may still be in progress");
-        assert_eq!(prune(2).await, Pruned { deleted: 1, freed_bytes: 3, waiting: 0 });
-        assert!(!partial.exists());
+        let partial =
+            ["runs/1-1#1", "backups/a#2", "unfinished/1-1#1", "damaged/a#1", "trash/1#1", "probe#1"]
+                .map(|name| dir.path().join("c").join(name));
+        for file in &partial {
+            std::fs::create_dir_all(file.parent().unwrap()).unwrap();
+            std::fs::write(file, "abc").unwrap();
+        }
+        assert_eq!(prune(1).await, Pruned { waiting: 6, ..Pruned::default() });
+        assert!(partial.iter().all(|file| file.exists()), "the writes may still be in progress");
+        assert_eq!(prune(2).await, Pruned { deleted: 6, freed_bytes: 18, waiting: 0 });
+        assert!(!partial.iter().any(|file| file.exists()));
         assert_eq!(repository.verify(Depth::Sizes, &|_| ()).await.unwrap().sound.all().len(), 1);
         assert!(repository.list("trash").await.unwrap().is_empty());
     }

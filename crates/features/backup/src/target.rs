@@ -405,29 +405,33 @@ impl Repository {
             .map_err(|e| self.target.error("", e))
     }
 
-    /// Lists the temporary files of incomplete writes in a folder, with their sizes. In a
-    /// directory, `object_store` writes a file as `NAME#N` and then renames it. It neither lists
-    /// nor deletes such files, so an interrupted write would otherwise leave one there forever.
-    pub(crate) async fn partial_files(&self, folder: &str) -> Result<BTreeMap<String, u64>, BackupError> {
+    /// Lists the temporary files of incomplete writes, with their sizes. In a directory,
+    /// `object_store` writes a file as `NAME#N` and then renames it. It neither lists nor deletes
+    /// such files, so an interrupted write would otherwise leave one there forever.
+    pub(crate) async fn partial_files(&self) -> Result<Vec<(String, u64)>, BackupError> {
+        let mut files = Vec::new();
         if self.target.device.is_none() {
-            return Ok(BTreeMap::new());
+            return Ok(files);
         }
-        let folder = format!("{}/{folder}", self.cell);
-        self.in_directory(folder.clone(), move |path| {
-            let mut files = BTreeMap::new();
-            for entry in std::fs::read_dir(path)? {
-                let entry = entry?;
-                let name = entry.file_name().to_string_lossy().into_owned();
-                // A write that has completed in the meantime has no metadata under this name.
-                if name.split_once('#').is_some_and(|(_, number)| number.parse::<u64>().is_ok())
-                    && let Ok(metadata) = entry.metadata()
-                {
-                    files.insert(format!("{folder}/{name}"), metadata.len());
+        for folder in ["", "backups/", "runs/", "unfinished/", "damaged/", "trash/"] {
+            let folder = format!("{}/{folder}", self.cell);
+            let listing = self.in_directory(folder.clone(), move |path| {
+                let mut files = Vec::new();
+                for entry in std::fs::read_dir(path)? {
+                    let entry = entry?;
+                    let name = entry.file_name().to_string_lossy().into_owned();
+                    // A write that has completed in the meantime has no metadata under this name.
+                    if name.split_once('#').is_some_and(|(_, number)| number.parse::<u64>().is_ok())
+                        && let Ok(metadata) = entry.metadata()
+                    {
+                        files.push((format!("{folder}{name}"), metadata.len()));
+                    }
                 }
-            }
-            Ok(files)
-        })
-        .await
+                Ok(files)
+            });
+            files.append(&mut listing.await?);
+        }
+        Ok(files)
     }
 
     /// Deletes one of the [`Repository::partial_files`].

@@ -560,7 +560,8 @@ pub(crate) struct RowsStaging {
 impl Drop for RowsStaging {
     fn drop(&mut self) {
         if let Some(engine) = self.engine.take() {
-            // Delete the store before returning, so that the next attempt finds the space free.
+            // Delete the store before returning, so that the next attempt finds the space free. If
+            // a chunk is still being written, the store is deleted when that write ends.
             let handles = (engine, self.import.take());
             blocking_here(|| drop(handles));
         }

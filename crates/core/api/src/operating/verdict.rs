@@ -41,15 +41,20 @@ pub fn diagnose(status: &CellStatus) -> Diagnosis {
     let alerts = with_coming_alerts(status);
     let may_fail = may_fail(status);
     let faults = faults(status, &alerts);
-    let verdict = if faults.is_empty() { "Healthy".to_owned() } else { faults.join(", ") };
+    let silent = Vec::from_iter(status.peers.iter().filter(|it| is_silent(status, it)).map(|it| it.host));
+    let verdict = match (faults.is_empty(), silent.is_empty()) {
+        (true, true) => "Healthy".to_owned(),
+        (true, false) => format!("No response from {}", PeerLabels::new(&status.peers).list(&silent)),
+        (false, _) => faults.join(", "),
+    };
     let is_unavailable = alerts.iter().any(|it| it.alert.kind == AlertKind::NoMajority);
     let margin = match may_fail.filter(|_| !is_unavailable) {
         None => String::new(),
         Some(0) if are_voters_changing(status) => {
             " Voters are changing; cannot tolerate the loss of a peer yet.".to_owned()
         }
-        Some(0) if faults.is_empty() && status.peers.iter().any(|peer| is_silent(status, peer)) => {
-            " A peer is not responding; cannot tolerate the loss of another peer.".to_owned()
+        Some(0) if faults.is_empty() && !silent.is_empty() && has_three_replicas(status) => {
+            " Cannot tolerate the loss of another peer.".to_owned()
         }
         Some(0) if faults.is_empty() && has_three_replicas(status) => {
             " A replica is catching up; cannot tolerate the loss of a peer yet.".to_owned()
@@ -435,6 +440,14 @@ mod tests {
             "catalog": {"version": 9, "schemaVersion": 1, "term": 1, "leader": "1", "members": peers}
         }))
         .unwrap()
+    }
+
+    #[test]
+    fn the_summary_names_an_unresponsive_peer_before_it_is_declared_down() {
+        let mut status = status(&[&[1, 2, 3]]);
+        status.peers[2].unresponsive = true;
+        let expected = format!("No response from {}. Cannot tolerate the loss of another peer.", HostId(3));
+        assert_eq!(diagnose(&status).summary, expected);
     }
 
     #[test]

@@ -24,7 +24,7 @@ use object_store::prefix::PrefixStore;
 use object_store::{ObjectStore, ObjectStoreExt, RetryConfig};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use skein_model::CellVersion;
+use skein_model::{CellId, CellVersion};
 use skein_storage::blocking;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -140,11 +140,12 @@ impl Target {
         Ok(false)
     }
 
-    /// Finds the backups of the single cell whose name starts with `wanted`. A restored cell
-    /// supersedes the original cell, unless the original wrote backups after the restore.
+    /// Finds the backups of a single cell. `wanted` is a cell ID, the name of a cell's folder
+    /// (`CELL-BOOTSTRAP`), or empty for any cell. A restored cell supersedes the original cell,
+    /// unless the original wrote backups after the restore.
     pub async fn find(&self, wanted: &str) -> Result<Repository, BackupError> {
         let mut cells = BTreeMap::new();
-        for cell in self.cells().await?.into_iter().filter(|cell| cell.starts_with(wanted)) {
+        for cell in self.cells().await?.into_iter().filter(|cell| is_folder_of(wanted, cell)) {
             if let Some(newest) = self.of(&cell).timeline().await?.all().last() {
                 cells.insert(cell, *newest);
             }
@@ -522,9 +523,26 @@ where
     }
 }
 
+/// Whether `wanted` selects a cell's folder, as described for [`Target::find`].
+fn is_folder_of(wanted: &str, folder: &str) -> bool {
+    let cell = folder.split_once('-').map_or(folder, |it| it.0).parse::<CellId>();
+    wanted.is_empty() || wanted.eq_ignore_ascii_case(folder) || cell.is_ok_and(|it| wanted.parse() == Ok(it))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_cell_is_selected_by_any_spelling_of_its_id_but_not_by_a_prefix() {
+        let folder = "0x000000000000CE11-0x00000000000000AB";
+        for wanted in ["", "0xCE11", "0x000000000000ce11", "52753", folder] {
+            assert!(is_folder_of(wanted, folder), "{wanted}");
+        }
+        for wanted in ["0x0", "0x000000000000CE1", "0x000000000000CE11-0x00000000000000AC"] {
+            assert!(!is_folder_of(wanted, folder), "{wanted}");
+        }
+    }
 
     #[test]
     fn settings_that_make_no_request_are_named_without_their_value() {

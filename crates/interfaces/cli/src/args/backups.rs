@@ -41,7 +41,7 @@ pub struct RepositoryArgs {
     /// The target.
     #[command(flatten)]
     pub target: TargetArgs,
-    /// Cell whose backups to use, if the target contains backups of several cells
+    /// ID of the cell whose backups to use, if the target contains backups of several cells
     #[arg(long, value_name = "CELL")]
     pub from_cell: Option<String>,
 }
@@ -112,7 +112,8 @@ pub enum BackupVerb {
         /// and monthly backups to keep
         #[arg(long, default_value_t)]
         keep: Keep,
-        /// Delete old backups immediately. Do not use this while a backup or restore is running
+        /// Delete the backups that --keep does not retain now, instead of a day later. Do not use
+        /// this while a backup or restore is running
         #[arg(long)]
         now: bool,
         /// Also delete the backups that failed verification, and those that depend on them

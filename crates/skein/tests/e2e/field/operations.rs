@@ -265,7 +265,7 @@ fn a_restart_keeps_the_addresses_given_with_init() {
 #[test]
 fn only_an_open_server_is_on_the_network_also_after_a_restart() {
     let scratch = tempfile::tempdir().unwrap();
-    let any = ["--solo", "--init", "--http-addr", ":0", "--admin-addr", ":0"];
+    let any = ["--solo", "--init", "--http-addr", ":0", "--admin-addr", ":0", "--peer-addr", ":0"];
     let listens_on = |ready: &Value| {
         let addr: SocketAddr = ready["http"].as_str().unwrap().parse().unwrap();
         (addr.ip(), addr.port())

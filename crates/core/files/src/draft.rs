@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 /// A temporary file that, once complete, replaces the file at `path`. Until then, the old file
 /// stays in place. An unfinished draft is removed when dropped, and one left behind by a crash is
-/// overwritten by the next draft.
+/// removed by the next draft.
 #[derive(Debug)]
 pub struct Draft {
     file: File,
@@ -35,7 +35,15 @@ impl Draft {
     }
 
     fn begin_as(path: &Path, beside: PathBuf) -> io::Result<Draft> {
-        Ok(Draft { file: File::create(&beside)?, beside, path: path.to_owned(), is_in_place: false })
+        let file = match File::create_new(&beside) {
+            // Do not reuse a leftover draft, which may have a hard link in a copy of the directory.
+            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
+                fs::remove_file(&beside)?;
+                File::create_new(&beside)?
+            }
+            created => created?,
+        };
+        Ok(Draft { file, beside, path: path.to_owned(), is_in_place: false })
     }
 
     /// Durably replaces the target file with the draft.
@@ -127,6 +135,16 @@ mod tests {
         put(&path, b"new").unwrap();
         assert_eq!(fs::read(&path).unwrap(), b"new");
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1);
+    }
+
+    #[test]
+    fn a_hard_link_to_a_leftover_draft_is_not_overwritten() {
+        let dir = tempfile::tempdir().unwrap();
+        let [path, leftover, link] = ["f", "f.new", "link"].map(|name| dir.path().join(name));
+        fs::write(&link, "other").unwrap();
+        fs::hard_link(&link, leftover).unwrap();
+        put(&path, b"new").unwrap();
+        assert_eq!([path, link].map(|it| fs::read_to_string(it).unwrap()), ["new", "other"]);
     }
 
     #[test]

@@ -20,8 +20,15 @@ pub use mem::MemDisk;
 
 /// A flat directory. Names are plain file names with no path components.
 pub trait Disk: Send + Sync + 'static {
-    /// Opens an existing file for reading and writing.
+    /// Opens an existing file for reading and writing. Changes nothing, so it is safe in a
+    /// directory that another process is using.
     fn open(&self, name: &str) -> io::Result<Box<dyn DiskFile>>;
+    /// Durably replaces a file that has several hard links, as after `cp -al`, with a private copy,
+    /// so that writes do not affect the other links. Writes through handles that are already open
+    /// would be lost, so only the directory's owner may call this, before it opens the file.
+    fn unshare(&self, _name: &str) -> io::Result<()> {
+        Ok(())
+    }
     /// Creates a new file of `bytes` bytes, all allocated and reading as zero. The file and its
     /// name are durable on return; after a failure no file is left. Fails if the file exists. A
     /// crash during the call may leave a shorter file.
@@ -140,22 +147,19 @@ fn allocate(file: &File, bytes: u64) -> io::Result<()> {
     Ok(())
 }
 
-/// Replaces a file that has several hard links, as after `cp -al`, with a private copy, because
-/// writes must not affect the other links.
-fn unshare(path: &Path) -> io::Result<()> {
-    if std::fs::metadata(path)?.nlink() < 2 {
-        return Ok(());
-    }
-    let mut copy = skein_files::Draft::begin(path)?;
-    io::copy(&mut File::open(path)?, &mut copy)?;
-    copy.finish()
-}
-
 impl Disk for RealDisk {
     fn open(&self, name: &str) -> io::Result<Box<dyn DiskFile>> {
+        self.file(name, OpenOptions::new().read(true).write(true).open(self.path(name))?)
+    }
+
+    fn unshare(&self, name: &str) -> io::Result<()> {
         let path = self.path(name);
-        unshare(&path)?;
-        self.file(name, OpenOptions::new().read(true).write(true).open(path)?)
+        if std::fs::metadata(&path)?.nlink() < 2 {
+            return Ok(());
+        }
+        let mut copy = skein_files::Draft::begin(&path)?;
+        io::copy(&mut File::open(&path)?, &mut copy)?;
+        copy.finish()
     }
 
     fn create(&self, name: &str, bytes: u64) -> io::Result<Box<dyn DiskFile>> {
@@ -268,17 +272,18 @@ mod tests {
     }
 
     #[test]
-    #[cfg(target_os = "linux")]
-    fn a_failed_copy_of_a_hard_linked_file_leaves_nothing_behind() {
+    fn a_hard_linked_file_is_replaced_only_by_unshare() {
         let dir = tempfile::tempdir().unwrap();
         let (disk, path) = (RealDisk::open(dir.path()).unwrap(), |name| dir.path().join(name));
         std::fs::write(path("a"), "old").unwrap();
+        let first = disk.open("a").unwrap();
         std::fs::hard_link(path("a"), path("link")).unwrap();
-        std::os::unix::fs::symlink("/dev/full", path("a.new")).unwrap();
-        assert_eq!(disk.open("a").err().map(|error| error.kind()), Some(io::ErrorKind::StorageFull));
-        assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 2);
+        disk.open("a").unwrap();
+        assert!(first.is_in_place().unwrap());
 
+        disk.unshare("a").unwrap();
         disk.open("a").unwrap().write_at(b"n", 0).unwrap();
         assert_eq!(["a", "link"].map(|name| std::fs::read_to_string(path(name)).unwrap()), ["nld", "old"]);
+        assert_eq!(disk.list().unwrap().len(), 2);
     }
 }

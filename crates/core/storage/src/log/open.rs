@@ -56,6 +56,7 @@ fn recover(
     salt: impl FnOnce() -> u32,
 ) -> Result<(Arc<Shared>, Start), LogError> {
     options.check()?;
+    unshare(&*disk)?;
     let found = match scan(&*disk, options.cache_bytes)? {
         Some(found) => found,
         None => begin(&*disk, salt(), options.store)?,
@@ -71,6 +72,20 @@ fn recover(
         make_tail_safe(&*disk, &found, tail)?;
     }
     start(disk, options, found, manual)
+}
+
+/// Separates the log from any hard-linked copy, because its files are overwritten in place.
+fn unshare(disk: &dyn Disk) -> Result<(), LogError> {
+    let is_log_file = |name: &str| name == control::CONTROL_NAME || parse_segment_name(name).is_some();
+    for name in disk.list().map_err(LogError::io("list", disk.describe("")))? {
+        if is_log_file(&name) {
+            disk.unshare(&name).map_err(LogError::io("copy the hard-linked file", disk.describe(&name)))?;
+        } else if name.strip_suffix(".new").is_some_and(is_log_file) {
+            // Best effort: this is what remains of an interrupted copy, and it is never read.
+            let _ = disk.remove(&name);
+        }
+    }
+    Ok(())
 }
 
 /// Creates the control file of a new log.

@@ -8,6 +8,7 @@ use crate::support::{
 use skein_testkit::assert_latency;
 use std::collections::BTreeMap;
 use std::fs;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 use std::sync::Arc;
@@ -32,7 +33,11 @@ fn assert_healthy(dir: &Path) {
 
 /// Copies a directory in its current state. A running server may remove files during the copy.
 fn copy(from: &Path, to: &Path) {
-    let copied = Command::new("cp").env("LC_ALL", "C").arg("-a").arg(from).arg(to).output().unwrap();
+    copy_with("-a", from, to);
+}
+
+fn copy_with(flags: &str, from: &Path, to: &Path) {
+    let copied = Command::new("cp").env("LC_ALL", "C").arg(flags).arg(from).arg(to).output().unwrap();
     let errors = String::from_utf8_lossy(&copied.stderr);
     assert!(errors.lines().all(|line| line.ends_with("No such file or directory")), "{errors}");
     assert!(to.exists(), "{errors}");
@@ -185,7 +190,9 @@ fn a_copy_made_of_hard_links_and_its_original_can_both_be_used() {
     let root = tempfile::tempdir().unwrap();
     let original = stopped(root.path(), "db");
     let linked = root.path().join("linked");
-    assert!(Command::new("cp").arg("-al").arg(&original).arg(&linked).status().unwrap().success());
+    copy_with("-al", &original, &linked);
+    let interrupted_copy = linked.join("log/log-00000000000000ff.segment.new");
+    fs::write(&interrupted_copy, "half").unwrap();
     for (dir, key) in [(&linked, "a"), (&original, "b"), (&linked, "c"), (&original, "d")] {
         let server = Server::start(&["--solo"], dir);
         assert_eq!(row(&server, "db"), 200);
@@ -195,6 +202,30 @@ fn a_copy_made_of_hard_links_and_its_original_can_both_be_used() {
     }
     let server = Server::start(&["--solo"], &original);
     assert_eq!(["a", "b", "c", "d"].map(|key| row(&server, key)), [404, 200, 404, 200]);
+    assert!(!interrupted_copy.exists());
+}
+
+#[test]
+fn commands_leave_a_running_servers_files_in_place_after_a_copy_made_of_hard_links() {
+    let root = tempfile::tempdir().unwrap();
+    let [dir, linked] = ["db", "linked"].map(|name| root.path().join(name));
+    let server = Server::solo(&dir);
+    put(&server.http, "/table/1?key=before", "1");
+    copy_with("-al", &dir, &linked);
+    let inodes = || {
+        let names = ["log/log.control", "log/log-0000000000000001.segment"];
+        names.map(|name| fs::metadata(dir.join(name)).unwrap().ino())
+    };
+    let before = inodes();
+    for dir in [&dir, &linked] {
+        assert_eq!(doctor(dir).status.code(), Some(IN_USE));
+        assert_eq!(try_start(&["--solo"], dir).err().unwrap().status.code(), Some(IN_USE));
+    }
+    assert_eq!(inodes(), before);
+    put(&server.http, "/table/1?key=after", "1");
+    server.stop();
+    let again = Server::start(&["--solo"], &dir);
+    assert_eq!(["before", "after"].map(|key| row(&again, key)), [200, 200]);
 }
 
 #[test]

@@ -19,7 +19,7 @@ use skein_files::{FileError, Kind};
 use skein_model::number::parse_u64;
 use skein_model::{CellId, HostId, StoreId};
 use skein_storage::disk::HeldDir;
-use skein_storage::drives::{IDENTITY_FILE, RealDrives};
+use skein_storage::drives::{IDENTITY_FILE, LABEL_FILE, RealDrives};
 use skein_storage::engine::{EngineError, LsmEngine};
 use skein_storage::log::{Log, LogError};
 use std::fs::{self, DirBuilder, File, OpenOptions, TryLockError};
@@ -88,6 +88,14 @@ pub enum DataDirError {
         dir: PathBuf,
         /// The name of one unexpected file.
         example: String,
+    },
+    /// The directory is inside another data directory or a drive.
+    #[error("{dir} is inside {owner}, which belongs to another server")]
+    Nested {
+        /// The directory.
+        dir: PathBuf,
+        /// The data directory or drive that contains it.
+        owner: PathBuf,
     },
     /// The directory was initialised with different IDs.
     #[error("{dir} already belongs to host {} of cell {}", found.host, found.cell)]
@@ -252,7 +260,15 @@ impl Initialised {
 }
 
 /// Creates the directory and any missing parents. The directory is readable only by its owner.
+///
+/// Rejects a new data directory inside another server's directory or drive, because that server may
+/// recursively delete its subdirectories.
 pub fn create_directory(dir: &Path) -> Result<(), DataDirError> {
+    if !dir.join(IDENTITY_FILE).exists()
+        && let Some(owner) = enclosing_server_directory(dir)
+    {
+        return Err(DataDirError::Nested { dir: dir.to_owned(), owner });
+    }
     if dir.is_dir() {
         return Ok(());
     }
@@ -262,6 +278,12 @@ pub fn create_directory(dir: &Path) -> Result<(), DataDirError> {
         _ => Path::new("."),
     };
     sync_directory(parent)
+}
+
+fn enclosing_server_directory(dir: &Path) -> Option<PathBuf> {
+    let existing = std::path::absolute(dir).ok()?.ancestors().find_map(|it| it.canonicalize().ok())?;
+    let is_used = |it: &&Path| [LABEL_FILE, IDENTITY_FILE].iter().any(|name| it.join(name).exists());
+    existing.ancestors().skip(dir.exists().into()).find(is_used).map(Path::to_owned)
 }
 
 /// Initialises the locked directory. Safe to interrupt and retry.
@@ -313,10 +335,8 @@ fn write_identity(
 pub fn begin_restore(dir: &Path, ids: Option<(HostId, CellId)>) -> Result<Identity, DataDirError> {
     if let Err(DataDirError::Restoring { .. }) = read_identity(dir) {
         // Erase the identity first, so that the unfinished restore cannot be resumed after some of
-        // its files have been removed.
-        File::create(dir.join(RESTORING_FILE))
-            .and_then(|it| it.sync_all())
-            .map_err(io_error("write to", dir))?;
+        // its files have been removed. Do not truncate the file, which may have other hard links.
+        skein_files::put(&dir.join(RESTORING_FILE), &[]).map_err(io_error("write to", dir))?;
         let made = [
             "log",
             "cohorts",

@@ -52,6 +52,9 @@ pub fn trouble(what: String, dir: &Path, error: &DataDirError) -> CliError {
         DataDirError::Foreign { .. } => {
             (Exit::WrongDirectory, "choose a directory that is empty or does not exist".to_owned())
         }
+        DataDirError::Nested { owner, .. } => {
+            (Exit::WrongDirectory, format!("choose a directory outside {}", owner.display()))
+        }
         DataDirError::OtherIds { .. } => (
             Exit::WrongDirectory,
             "omit --host, --cell and --join to use the directory as it is, or choose another one".to_owned(),

@@ -145,3 +145,36 @@ fn the_owner_notices_what_happens_to_its_directory() {
         }
     }
 }
+
+#[test]
+fn a_new_directory_inside_a_data_directory_or_a_drive_is_rejected() {
+    for marker in [IDENTITY_FILE, LABEL_FILE] {
+        let root = tempfile::tempdir().unwrap();
+        let [outer, link] = ["outer", "link"].map(|name| root.path().join(name));
+        let cohorts = outer.join("cohorts");
+        fs::create_dir_all(&cohorts).unwrap();
+        fs::write(outer.join(marker), "").unwrap();
+        std::os::unix::fs::symlink(&cohorts, &link).unwrap();
+        for dir in [&outer.join("new"), &cohorts, &cohorts.join("a/b"), &link, &link.join("a")] {
+            assert!(matches!(create_directory(dir), Err(DataDirError::Nested { .. })), "{dir:?}");
+        }
+        assert_eq!(fs::read_dir(&cohorts).unwrap().count(), 0);
+        create_directory(&outer.join("../beside")).unwrap();
+
+        // An existing database must still start.
+        fs::write(cohorts.join(IDENTITY_FILE), "").unwrap();
+        create_directory(&cohorts).unwrap();
+    }
+}
+
+#[test]
+fn restarting_a_restore_does_not_change_a_hard_linked_copy() {
+    let root = tempfile::tempdir().unwrap();
+    let [dir, link] = ["db", "link"].map(|name| root.path().join(name));
+    create_directory(&dir).unwrap();
+    begin_restore(&dir, None).unwrap();
+    fs::hard_link(dir.join(RESTORING_FILE), &link).unwrap();
+    let before = fs::read(&link).unwrap();
+    begin_restore(&dir, None).unwrap();
+    assert_eq!(fs::read(&link).unwrap(), before);
+}

@@ -191,7 +191,7 @@ fn a_copy_made_of_hard_links_and_its_original_can_both_be_used() {
     let original = stopped(root.path(), "db");
     let linked = root.path().join("linked");
     copy_with("-al", &original, &linked);
-    let interrupted_copy = linked.join("log/log-00000000000000ff.segment.new");
+    let interrupted_copy = linked.join("log/log-0000000000000255.segment.new");
     fs::write(&interrupted_copy, "half").unwrap();
     for (dir, key) in [(&linked, "a"), (&original, "b"), (&linked, "c"), (&original, "d")] {
         let server = Server::start(&["--solo"], dir);

@@ -8,6 +8,7 @@ mod run;
 mod steps;
 
 use run::{Coverage, Run};
+use std::io::Write as _;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
@@ -70,7 +71,9 @@ fn random_sequences_agree_with_the_model() {
     let fails = |seed: &u64| {
         let what = format!("SKEIN_SEED={seed}");
         let result = catch_unwind(|| check(&what, &steps::draw(*seed, SEQUENCE_STEPS)));
-        println!("{what}: {}", if result.is_ok() { "passed" } else { "FAILED" });
+        // The test harness would hide `println!` output, and with it the progress of a long run.
+        let line = format!("{what}: {}\n", if result.is_ok() { "passed" } else { "FAILED" });
+        let _ = std::io::stderr().write_all(line.as_bytes());
         result.is_err()
     };
     let job = || Vec::from_iter(std::iter::from_fn(|| seeds.lock().unwrap().next()).filter(fails));

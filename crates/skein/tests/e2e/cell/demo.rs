@@ -95,9 +95,13 @@ fn bare(url: &Value) -> String {
 #[ignore = "takes ten seconds or more; .ci/run includes it"]
 fn the_page_outlives_any_peer_and_a_killed_demo_leaves_nothing_behind() {
     let mut demo = Demo::start(&["--rate", "50"]);
-    let airports =
-        ask(&bare(&demo.peers("url")[0]), "GET", "/airports", &[("accept", "application/x-ndjson")], b"");
-    assert_eq!(airports.text().lines().count(), 7884);
+    let addr = bare(&demo.peers("url")[0]);
+    // On a busy machine, a cohort may have no leader for longer than the request's deadline.
+    let airports = within(|| {
+        Some(ask(&addr, "GET", "/airports", &[("accept", "application/x-ndjson")], b""))
+            .filter(|reply| !matches!(reply.status, 503 | 504))
+    });
+    assert_eq!((airports.status, airports.text().lines().count()), (200, 7884), "{airports:?}");
     within(|| (0 < demo.state()["load"]["done"].as_u64().unwrap()).then_some(()));
     assert!(demo.act("look-back").contains("s ago"));
 

@@ -188,9 +188,21 @@ pub fn settled(cohorts: &[&[&str]]) -> Value {
     )
 }
 
-/// Waits until every peer has this atlas.
+/// Waits until every peer has this atlas. Copying is throttled in favour of client writes, so a
+/// resharding can take minutes on a busy machine. Each new atlas version restarts the timeout.
 pub fn wait_for_atlas(peers: &[&Peer], atlas: &Value) {
+    const VERSIONS_MAX: usize = 1000;
     for peer in peers {
-        within(|| (peer.atlas() == *atlas).then_some(()));
+        let mut reply = peer.get("/atlas");
+        for _ in 0..VERSIONS_MAX {
+            if reply.json() == *atlas {
+                break;
+            }
+            reply = within(|| {
+                Some(peer.get("/atlas"))
+                    .filter(|next| next.header("etag") != reply.header("etag") || next.body != reply.body)
+            });
+        }
+        assert_eq!(reply.json(), *atlas);
     }
 }

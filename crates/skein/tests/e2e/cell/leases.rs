@@ -3,7 +3,7 @@
 
 use crate::support::peers::{Ground, Peer, replicate};
 use crate::support::wire::{Connection, Reply, head};
-use crate::support::within;
+use crate::support::{Stop, within};
 use serde_json::Value;
 use skein_testkit::assert_latency;
 use std::collections::BTreeMap;
@@ -23,15 +23,6 @@ fn wall() -> u64 {
 /// The TTL of a lease in seconds: 2 to 20.
 fn ttl(lease: u64) -> u64 {
     2 + lease % 19
-}
-
-/// Stops the other threads, even if the test fails.
-struct Stop<'a>(&'a AtomicBool);
-
-impl Drop for Stop<'_> {
-    fn drop(&mut self) {
-        self.0.store(true, Ordering::Relaxed);
-    }
 }
 
 #[test]

@@ -5,7 +5,7 @@ use crate::support::nets::Nets;
 use crate::support::peers::{Ground, HOSTS};
 use crate::support::start::own_loopback;
 use crate::support::wire::ask;
-use crate::support::{Server, next_release, said, within, without_settings};
+use crate::support::{Server, Stop, next_release, said, within, without_settings};
 use crate::torture::kill::settle;
 use crate::torture::ledger::Ledger;
 use crate::torture::load::{Client, Load, SCHEMA, assert_healthy};
@@ -210,6 +210,7 @@ fn torture(cohorts: usize, default_seed: u64, binary: &str, rounds: &[Round]) {
             within(|| (before + count <= acknowledged()).then_some(()));
         };
         let during = std::thread::scope(|scope| {
+            let stop = Stop(&load.stop);
             let clients: Vec<_> = (0..CLIENTS)
                 .map(|name| Client::of_a_cell(&load, rng.split(), name, doors.clone()))
                 .collect::<Vec<_>>()
@@ -225,7 +226,7 @@ fn torture(cohorts: usize, default_seed: u64, binary: &str, rounds: &[Round]) {
             let during = acknowledged() - before;
             cell.end(peer, fault);
             more(50);
-            load.stop.store(true, Ordering::SeqCst);
+            drop(stop);
             for client in clients {
                 let Ledger { attempts, seen, .. } = client.join().unwrap();
                 ledger.attempts.extend(attempts);

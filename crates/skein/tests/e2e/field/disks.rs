@@ -3,7 +3,7 @@
 
 use crate::support::peers::{FIRST, Ground, HOSTS, Peer, SECOND, THIRD, replicate, start_all};
 use crate::support::wire::{Connection, ask, head};
-use crate::support::{run, said, skein, within};
+use crate::support::{Stop, run, said, skein, within};
 use serde_json::{Value, json};
 use skein_testkit::{assert_latency, skip};
 use std::fs::OpenOptions;
@@ -123,14 +123,6 @@ fn led(host: &str, asked: &Peer) -> usize {
     cohorts.filter(|group| group["leader"] == host).count()
 }
 
-struct End<'a>(&'a AtomicBool);
-
-impl Drop for End<'_> {
-    fn drop(&mut self) {
-        self.0.store(true, Ordering::Relaxed);
-    }
-}
-
 /// Writes through a peer while `meanwhile` runs, with one writer per row, so that every cohort gets
 /// writes. Returns the longest time that a write took, including retries.
 pub fn while_writing(peer: &Peer, meanwhile: impl FnOnce()) -> Duration {
@@ -154,7 +146,7 @@ pub fn while_writing(peer: &Peer, meanwhile: impl FnOnce()) -> Duration {
             .collect();
         {
             // Stop the writers even on a panic, or the scope would wait for them forever.
-            let _end = End(&done);
+            let _stop = Stop(&done);
             meanwhile();
         }
         writers.into_iter().map(|writer| writer.join().unwrap()).max().unwrap()

@@ -1,9 +1,9 @@
 //! Tests of replication groups whose cells are partitioned, killed, restored or out of disk space.
 
 use super::commands::has;
-use super::world::{SCHEMA, Stop, World, ended, eventually};
+use super::world::{SCHEMA, World, ended, eventually};
 use crate::support::small_disk::{MIB, SmallDisk};
-use crate::support::{Server, get, http, put, run};
+use crate::support::{Server, Stop, get, http, put, run};
 use skein_testkit::or_skip;
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};

@@ -2,10 +2,10 @@
 
 use super::commands::has;
 use super::damage::lose_row_of_replica;
-use super::world::{SCHEMA, Stop, ended, eventually};
+use super::world::{SCHEMA, ended, eventually};
 use crate::support::peers::{CELL, Ground, HOSTS, Peer, THIRD, replicate, start_all};
 use crate::support::start::own_loopback;
-use crate::support::{Server, get, http, run, within};
+use crate::support::{Server, Stop, get, http, run, within};
 use serde_json::{Value, json};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;

@@ -77,11 +77,13 @@ pub enum AlertKind {
     /// Some acknowledged writes had not reached the new writer at a failover, and no operator has
     /// resolved them yet.
     DivergentWrites,
+    /// A peer cannot be reached directly, so a third peer relays the connection to it.
+    PeerRelayed,
 }
 
 impl AlertKind {
     /// All alert kinds. The metrics report 0 for kinds with no active alert.
-    pub const ALL: [AlertKind; 31] = [
+    pub const ALL: [AlertKind; 32] = [
         AlertKind::NotServing,
         AlertKind::NoMajority,
         AlertKind::PeerDown,
@@ -113,6 +115,7 @@ impl AlertKind {
         AlertKind::CellRolledBack,
         AlertKind::GroupStuck,
         AlertKind::DivergentWrites,
+        AlertKind::PeerRelayed,
     ];
 
     /// The name in metrics, in JSON and in alert rules.
@@ -121,6 +124,7 @@ impl AlertKind {
             AlertKind::NotServing => "not-serving",
             AlertKind::NoMajority => "no-majority",
             AlertKind::PeerDown => "peer-down",
+            AlertKind::PeerRelayed => "peer-relayed",
             AlertKind::HostMissing => "host-missing",
             AlertKind::HailUnanswered => "hail-unanswered",
             AlertKind::AddressUnresolved => "address-unresolved",

@@ -113,6 +113,10 @@ named! {
         HastyActivation = "hasty-activation",
         /// A peer confirms a cell version without recording it in its directory.
         UnsavedVersion = "unsaved-version",
+        /// A peer that cannot connect to a host does not try a relay.
+        NoRelay = "no-relay",
+        /// A relayed connection is kept after the direct link has recovered.
+        PermanentRelay = "permanent-relay",
         /// A replica restored from an old copy of its directory resumes voting after 20 s without a
         /// leader.
         TimedTrust = "timed-trust",
@@ -158,6 +162,11 @@ impl Bug {
     /// Whether the bug appears only during a rolling upgrade.
     pub const fn is_in_upgrades(self) -> bool {
         matches!(self, Bug::EarlyFormat | Bug::HastyActivation | Bug::UnsavedVersion)
+    }
+
+    /// Whether the bug appears only during a lasting partial partition.
+    pub const fn is_in_partitions(self) -> bool {
+        matches!(self, Bug::NoRelay | Bug::PermanentRelay)
     }
 
     /// Whether the bug manifests only when peers are restored from machine snapshots.

@@ -2,6 +2,7 @@
 
 use crate::connections::Connections;
 use crate::greet::{self, Refused};
+use crate::hello::Route;
 use crate::network::{Io, Listener};
 use crate::refusal::{By, Reason};
 use futures_util::FutureExt;
@@ -89,6 +90,9 @@ async fn greet(board: Arc<Connections>, io: Box<dyn Io>, from: SocketAddr, evict
             return board.refusals.note(By::Us, Reason::Slow, from, &text);
         }
     };
+    if let Route::TunnelTo(target) = greeted.route {
+        return board.serve_tunnel(greeted, target).await;
+    }
     let conn = greeted.conn(&board, greeted.accepted(), 0);
     if let Err((reason, text)) = board.register(&conn) {
         // The remote end considers the handshake complete, so send the rejection as a frame.

@@ -45,11 +45,12 @@ pub struct PeerInfo {
     pub catalog: u64,
     /// The peer's build identifier, for logs and status pages.
     pub build: Arc<str>,
-    /// The newest mark on the peer's disk when it connected, or `None` if its release does not
-    /// support marks.
+    /// The newest mark on the peer's disk when it connected, if any.
     pub mark: Option<Mark>,
     /// The key in the peer's certificate, or `None` without TLS.
     pub key: Option<PeerKey>,
+    /// The peer that relays the connection, or `None` for a direct connection.
+    pub via: Option<HostId>,
 }
 
 /// The reason why there is no connection to an address.

@@ -14,6 +14,8 @@ use bytes::{Buf, Bytes, BytesMut};
 use rustls::pki_types::CertificateDer;
 use skein_model::HostId;
 use skein_model::locked;
+use skein_model::planted::{self, Bug};
+use std::convert::Infallible;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -31,15 +33,18 @@ pub(crate) struct Origin {
     pub(crate) opener: HostId,
     /// The connection's sequence number in the initiating process.
     pub(crate) number: u64,
-    /// The dialled address, if this host initiated the connection.
+    /// The dialled address, if this host initiated the connection and it is direct.
     pub(crate) dialled: Option<SocketAddr>,
+    /// Whether a third peer relays the connection.
+    pub(crate) is_relayed: bool,
 }
 
 impl Origin {
-    /// Chooses between duplicate connections between the same two processes. The connection opened
-    /// by the host with the larger ID wins. If one host opened both, the older connection wins.
+    /// Chooses between duplicate connections between the same two processes. A direct connection
+    /// wins over a relayed one. Otherwise, the connection opened by the host with the larger ID
+    /// wins. If one host opened both, the older connection wins.
     pub(crate) fn outlives(&self, other: &Origin) -> bool {
-        (other.opener, self.number) < (self.opener, other.number)
+        (self.is_relayed, other.opener, self.number) < (other.is_relayed, self.opener, other.number)
     }
 }
 
@@ -197,15 +202,26 @@ impl Conn {
             end = self.read(read, handler, board) => end,
             Err(error) = self.write(write, first, board) => End::Io(error),
             end = self.keep(board) => end,
+            never = self.retry_direct(board), if self.origin.is_relayed => match never {},
         };
         self.queues().end(&end.to_string());
         self.permits.close();
         end
     }
 
+    /// Keeps trying to replace a relayed connection with a direct one.
+    async fn retry_direct(&self, board: &Arc<Connections>) -> Infallible {
+        loop {
+            if self.takes() && !planted::is(Bug::PermanentRelay) {
+                board.dial_directly(self.peer.identity.host);
+            }
+            tokio::time::sleep(self.timeouts.backoff_max).await;
+        }
+    }
+
     /// Closes the connection if the peer is revoked or outdated, its certificate expires, or its CA
     /// is no longer trusted.
-    async fn guard(&self, handler: &dyn Handler, board: &Connections) -> End {
+    pub(crate) async fn guard(&self, handler: &dyn Handler, board: &Connections) -> End {
         let mut round = 0u32;
         let why = loop {
             tokio::time::sleep(GUARD_PERIOD).await;
@@ -278,7 +294,7 @@ impl Conn {
         mut io: WriteHalf<Box<dyn Io>>,
         first: Bytes,
         board: &Connections,
-    ) -> io::Result<std::convert::Infallible> {
+    ) -> io::Result<Infallible> {
         let mut out = BytesMut::from(&first[..]);
         loop {
             let finished = {

@@ -16,7 +16,7 @@ use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use tokio::runtime::Handle;
-use tokio::sync::{Notify, watch};
+use tokio::sync::{Notify, Semaphore, watch};
 
 /// Handles to metrics, looked up once.
 pub(crate) struct Metrics {
@@ -50,6 +50,8 @@ pub(crate) struct Connections {
     /// Signals that `unreached` is not empty.
     pub(crate) unreached_wake: Notify,
     ids: AtomicU64,
+    /// One permit for each tunnel that this peer relays.
+    pub(crate) tunnels: Semaphore,
     /// The runtime on which connections run.
     pub(crate) runtime: Handle,
 }
@@ -169,6 +171,7 @@ impl Connections {
             unreached: Mutex::default(),
             unreached_wake: Notify::new(),
             ids: AtomicU64::new(1),
+            tunnels: Semaphore::new(options.limits.tunnels_max),
             runtime: Handle::current(),
             options,
         }
@@ -230,7 +233,8 @@ impl Connections {
 
     pub(crate) fn connected(&self) -> Vec<PeerInfo> {
         let state = self.state();
-        state.peers.values().filter_map(|peer| peer.conns.last()).map(|conn| conn.peer.clone()).collect()
+        let conns = state.peers.values().filter_map(|peer| peer.current().or(peer.conns.last()));
+        conns.map(|conn| conn.peer.clone()).collect()
     }
 
     pub(crate) fn learn(&self, host: HostId, addr: SocketAddr) {
@@ -426,7 +430,10 @@ impl State {
         let mut waited = Vec::new();
         for addr in [conn.origin.dialled, Some(advertised)].into_iter().flatten() {
             self.addrs.insert(addr, host);
-            waited.extend(self.dials.get_mut(&addr).map(|dial| dial.take_waiting(addr)));
+            if let Some(dial) = self.dials.get_mut(&addr) {
+                dial.has_network_failure &= conn.origin.is_relayed;
+                waited.push(dial.take_waiting(addr));
+            }
         }
         if let Some(dialled) = conn.origin.dialled {
             self.dials.remove(&dialled);

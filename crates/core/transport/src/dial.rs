@@ -5,8 +5,10 @@ use crate::api::{SendError, Unreachable};
 use crate::conn::{Conn, End, Origin};
 use crate::connections::{Connections, State, Waited};
 use crate::greet::{self, Greeted, Refused};
+use crate::hello::Route;
 use crate::options::Timeouts;
 use crate::refusal::{By, Reason};
+use crate::relay::RelayAttempts;
 use bytes::Bytes;
 use futures_util::FutureExt;
 use skein_model::{Backoff, HostId, splitmix};
@@ -35,6 +37,10 @@ pub(crate) struct Dial {
     /// Whether any ordered messages were queued for this address.
     has_ordered: bool,
     failed: Option<Failed>,
+    /// Whether the last attempt got no response from a peer, not even a rejection, and there has
+    /// been no direct connection since. A relay may then help.
+    pub(crate) has_network_failure: bool,
+    pub(crate) relay: RelayAttempts,
 }
 
 /// The last failure.
@@ -52,12 +58,13 @@ struct Failed {
 struct DialFailure {
     why: Unreachable,
     text: String,
-    is_oneself: bool,
+    /// The reason for the rejection, if either end rejected the handshake.
+    rejection: Option<Reason>,
 }
 
 impl DialFailure {
     fn new(why: Unreachable, text: String) -> DialFailure {
-        DialFailure { why, text, is_oneself: false }
+        DialFailure { why, text, rejection: None }
     }
 }
 
@@ -88,7 +95,7 @@ impl Drop for Running<'_> {
 
 /// The delay after `times` consecutive failures: doubles from `min` to `max`, plus up to 50%
 /// jitter, but never more than `max`.
-fn backoff(times: u32, min: Duration, max: Duration, rng_state: &mut u64) -> Duration {
+pub(crate) fn backoff(times: u32, min: Duration, max: Duration, rng_state: &mut u64) -> Duration {
     let base = Backoff::new(min, max).after(times);
     let jitter = base.mul_f64(splitmix::next(rng_state) as f64 / u64::MAX as f64 / 2.0);
     (base + jitter).min(max)
@@ -143,6 +150,7 @@ impl Connections {
             return if sent { Ok(()) } else { Err(SendError::QueueFull) };
         }
         let Some(addr) = state.book.get(&host).copied() else { return Err(SendError::Unreachable) };
+        self.try_relays(&mut state, host, addr);
         let dial = state.dial(addr);
         let waits = dial.failed.as_ref().is_some_and(|failed| Instant::now() < failed.until);
         if dial.running || !waits {
@@ -172,6 +180,7 @@ impl Connections {
                 let Some(addr) = state.book.get(&host).copied() else {
                     return Err("its address is unknown".into());
                 };
+                self.try_relays(&mut state, host, addr);
                 let dial = state.dial(addr);
                 if let Some(failed) = &dial.failed
                     && !dial.running
@@ -229,6 +238,14 @@ impl Connections {
             if !matches!(timeout_at(deadline, changed.changed()).await, Ok(Ok(()))) {
                 return Err("no connection was established in time".into());
             }
+        }
+    }
+
+    /// Starts a direct connection to a host even if a relayed one exists, ignoring the backoff.
+    pub(crate) fn dial_directly(self: &Arc<Connections>, host: HostId) {
+        let mut state = self.state();
+        if let Some(addr) = state.book.get(&host).copied() {
+            self.start(state.dial(addr), addr, Some(host));
         }
     }
 
@@ -294,9 +311,11 @@ impl Connections {
             }
         };
         let number = self.next_id();
-        let refused = match timeout(timeouts.handshake, greet::connect(self, io, number, expected)).await {
+        let handshake = greet::connect(self, io, number, expected, Route::Direct);
+        let refused = match timeout(timeouts.handshake, handshake).await {
             Ok(Ok(mut greeted)) => {
-                let origin = Origin { opener: self.options.identity.host, number, dialled: Some(to) };
+                let opener = self.options.identity.host;
+                let origin = Origin { opener, number, dialled: Some(to), is_relayed: false };
                 let failures = self.state().failures(to);
                 let conn = greeted.conn(self, origin, failures);
                 match self.register(&conn) {
@@ -321,22 +340,24 @@ impl Connections {
         };
         let Refused { by, reason, text } = refused;
         self.refusals.note(by, reason, to, &text);
-        Err(DialFailure { why: Unreachable::Refused, text, is_oneself: reason == Reason::Oneself })
+        let is_lost = (by, reason) == (By::Us, Reason::Other);
+        Err(DialFailure { why: Unreachable::Refused, text, rejection: (!is_lost).then_some(reason) })
     }
 
     /// Records a failed attempt and reports the waiting ordered messages as undelivered.
-    fn failed(&self, to: SocketAddr, DialFailure { why, text, is_oneself }: DialFailure) {
+    fn failed(&self, to: SocketAddr, DialFailure { why, text, rejection }: DialFailure) {
         let mut guard = self.state();
         let state = &mut *guard;
         let connected = state.addrs.contains_key(&to);
         let dial = state.dial(to);
         dial.running = false;
+        dial.has_network_failure = rejection.is_none();
         let before = dial.failed.as_ref().map_or(0, |failed| failed.times);
         let waited = dial.take_waiting(to);
         dial.hung_up = false;
         state.blame(to, before, text, &self.options.timeouts);
         if let Some(failed) = &mut state.dial(to).failed {
-            (failed.why, failed.is_oneself) = (why, is_oneself);
+            (failed.why, failed.is_oneself) = (why, rejection == Some(Reason::Oneself));
         }
         // Try to deliver the queued messages anyway, because the remote peer may have connected to
         // this peer in the meantime.

@@ -12,7 +12,7 @@
 use crate::api::{Identity, Mark, PeerInfo, Revocation};
 use crate::conn::{Conn, Origin};
 use crate::connections::Connections;
-use crate::hello::{Greeting, GreetingError, HEAD_BYTES, Head, Hello, MAGIC};
+use crate::hello::{Greeting, GreetingError, HEAD_BYTES, Head, Hello, MAGIC, Route};
 use crate::https::HANDSHAKE_BYTE;
 use crate::network::Io;
 use crate::refusal::{By, Reason};
@@ -40,6 +40,8 @@ pub(crate) struct Greeted {
     pub(crate) io: Box<dyn Io>,
     /// Bytes to write before any frame.
     pub(crate) first: Bytes,
+    /// The path that the connector stated.
+    pub(crate) route: Route,
     peer: PeerInfo,
     /// The remote process's incarnation, and the connection's sequence number.
     incarnation: u64,
@@ -144,7 +146,8 @@ impl Greeted {
 
     /// The origin of the connection, from the listener's point of view.
     pub(crate) fn accepted(&self) -> Origin {
-        Origin { opener: self.peer.identity.host, number: self.number, dialled: None }
+        let is_relayed = self.peer.via.is_some();
+        Origin { opener: self.peer.identity.host, number: self.number, dialled: None, is_relayed }
     }
 }
 
@@ -155,26 +158,27 @@ pub(crate) async fn connect(
     io: Box<dyn Io>,
     number: u64,
     expected: Option<HostId>,
+    route: Route,
 ) -> Result<Greeted, Refused> {
     let (mut io, chain) = connect_tls(board, io).await?;
     let challenges = match secret(board) {
         Some(secret) => Some(Challenges::of_connector(&mut io, secret).await?),
         None => None,
     };
-    let ours = hello(board, number, expected, None);
+    let ours = Hello { route, ..hello(board, number, expected, None) };
     say_hello(&mut io, challenges.as_ref(), Purpose::Connector, ours).await?;
     let theirs = hear_hello(board, &mut io, challenges.as_ref(), Purpose::Listener).await?;
     let checked = admit(board, &theirs, expected, chain.first()).await;
     let checked = checked.and_then(|peer| check_mark(board, &peer, theirs.known).map(|()| peer));
     let peer = match checked {
-        Ok(peer) => peer,
+        Ok(peer) => PeerInfo { via: route.via(), ..peer },
         Err(refused) => {
             refuse(&mut io, refused.reason, &refused.text, board.options.timeouts.handshake).await;
             return Err(refused);
         }
     };
     let first = Greeting::Ready { known: known_mark(board, &peer) }.encode().into();
-    Ok(Greeted { io, first, peer, incarnation: theirs.incarnation, number, chain })
+    Ok(Greeted { io, first, route, peer, incarnation: theirs.incarnation, number, chain })
 }
 
 /// Starts TLS if it is configured, and returns the listener's certificates.
@@ -307,6 +311,7 @@ pub(crate) async fn listen(board: &Connections, io: Box<dyn Io>) -> Result<Optio
     Ok(Some(Greeted {
         io,
         first: Bytes::new(),
+        route: theirs.route,
         peer,
         incarnation: theirs.incarnation,
         number: theirs.number,
@@ -469,6 +474,7 @@ fn hello(board: &Connections, number: u64, expected: Option<HostId>, known: Opti
         build: board.options.build.to_string(),
         mark: board.handler().and_then(|handler| handler.mark()),
         known,
+        route: Route::Direct,
     }
 }
 
@@ -559,7 +565,7 @@ fn check(
     }
     let Hello { advertised: addr, catalog, mark, .. } = *theirs;
     let (build, key) = (theirs.build.as_str().into(), certificate.and_then(key_in));
-    let peer = PeerInfo { identity, addr, version, catalog, build, mark, key };
+    let peer = PeerInfo { identity, addr, version, catalog, build, mark, key, via: theirs.route.via() };
     let Some(handler) = board.handler() else {
         return Err(Refused::us(Reason::Closing, "this peer is shutting down"));
     };

@@ -11,6 +11,7 @@
 //! | advertised: 16 bytes IPv6 (or IPv4 mapped), port u16 le | len of build: u8 | build |
 //! | newest mark of the sender |
 //! | last mark of the receiver that the sender knows; none from the connector |
+//! | route: u8, 0 direct, 1 tunnel to, 2 via; 0 from the listener | host: u64 le, 0 if direct |
 //!
 //! ready:   | last mark of the listener that the connector knows |
 //! mark:    | store, number, id: u64 le; all 0 for none |
@@ -49,6 +50,24 @@ const LIST_REVOCATIONS: u8 = 6;
 const REVOKED_HOST: u8 = 7;
 const REVOKED_KEY: u8 = 8;
 
+/// The path of a connection, as stated by the connector.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Route {
+    /// An ordinary connection to the listener.
+    Direct,
+    /// After the handshake, the listener is to relay all bytes to and from this host.
+    TunnelTo(HostId),
+    /// The connection runs inside a tunnel through this host.
+    Via(HostId),
+}
+
+impl Route {
+    /// The host that relays the connection, if any.
+    pub(crate) fn via(self) -> Option<HostId> {
+        if let Route::Via(relay) = self { Some(relay) } else { None }
+    }
+}
+
 /// The message with which one end identifies itself.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Hello {
@@ -74,6 +93,8 @@ pub struct Hello {
     pub mark: Option<Mark>,
     /// The last mark that the sender has recorded for the recipient.
     pub known: Option<Mark>,
+    /// The path of the connection.
+    pub route: Route,
 }
 
 /// A handshake message.
@@ -187,7 +208,7 @@ impl Greeting {
         }
         match head.kind {
             HELLO => Ok(Greeting::Hello(Hello::decode(body)?)),
-            READY => Ok(Greeting::Ready { known: HelloFields(body).mark() }),
+            READY => Ok(Greeting::Ready { known: HelloFields(body).mark()? }),
             REFUSAL => {
                 let mut body = HelloFields(body);
                 let reason = Reason::from_code(body.take::<1>("reason")?[0]);
@@ -259,6 +280,13 @@ impl Hello {
         body.extend_from_slice(build.as_bytes());
         encode_mark(&mut body, self.mark);
         encode_mark(&mut body, self.known);
+        let (route, host) = match self.route {
+            Route::Direct => (0, HostId(0)),
+            Route::TunnelTo(host) => (1, host),
+            Route::Via(host) => (2, host),
+        };
+        body.push(route);
+        body.extend_from_slice(&host.0.to_le_bytes());
         body
     }
 
@@ -285,7 +313,13 @@ impl Hello {
             return Err(GreetingError::Malformed("its build string is too long"));
         }
         let build = body.text(len, BUILD_BYTES_MAX, "build")?;
-        let (mark, known) = (body.mark(), body.mark());
+        let (mark, known) = (body.mark()?, body.mark()?);
+        let route = match (body.take("route")?, HostId(u64::from_le_bytes(body.take("route")?))) {
+            ([0], _) => Route::Direct,
+            ([1], host) => Route::TunnelTo(host),
+            ([2], host) => Route::Via(host),
+            _ => return Err(GreetingError::Malformed("its route is unknown")),
+        };
         Ok(Hello {
             version_min,
             version_max,
@@ -298,6 +332,7 @@ impl Hello {
             build,
             mark,
             known,
+            route,
         })
     }
 }
@@ -312,12 +347,11 @@ impl HelloFields<'_> {
         Ok(*field)
     }
 
-    /// Reads a disk mark. Returns `None` if the field is empty, or is missing because the sender
-    /// runs an older release.
-    fn mark(&mut self) -> Option<Mark> {
-        let mut number = || self.take("mark").map(u64::from_le_bytes).ok();
+    /// Reads a disk mark. Returns `None` if the field is empty.
+    fn mark(&mut self) -> Result<Option<Mark>, GreetingError> {
+        let mut number = || self.take("mark").map(u64::from_le_bytes);
         let mark = Mark { store: StoreId(number()?), number: number()?, id: number()? };
-        Some(mark).filter(|mark| *mark != Mark::default())
+        Ok(Some(mark).filter(|mark| *mark != Mark::default()))
     }
 
     /// Reads text from another process for logs. Control characters are replaced, and the result is
@@ -376,6 +410,7 @@ mod tests {
             build: "0.1.0 (abc)".into(),
             mark: Some(Mark { store: StoreId(9), number: 14, id: 15 }),
             known: Some(Mark { store: StoreId(16), number: 17, id: 18 }),
+            route: Route::Direct,
         }
     }
 
@@ -401,12 +436,15 @@ mod tests {
     }
 
     #[test]
-    fn a_release_that_knows_no_marks_is_understood() {
+    fn routes_round_trip_and_an_unknown_route_is_rejected() {
+        for route in [Route::TunnelTo(HostId(19)), Route::Via(HostId(20))] {
+            let hello = Hello { route, ..hello() };
+            assert_eq!(Hello::decode(&hello.encode()), Ok(hello));
+        }
         let mut body = hello().encode();
-        body.truncate(body.len() - 48);
-        assert_eq!(Hello::decode(&body), Ok(Hello { mark: None, known: None, ..hello() }));
-        let ready = Head { kind: READY, checksum: checksum(READY, &[]), body_bytes: 0 };
-        assert_eq!(Greeting::decode(ready, &[]), Ok(Greeting::Ready { known: None }));
+        let at = body.len() - 9;
+        body[at] = 3;
+        assert_eq!(Hello::decode(&body), Err(GreetingError::Malformed("its route is unknown")));
     }
 
     #[test]
@@ -435,11 +473,8 @@ mod tests {
 
     #[test]
     fn a_text_that_is_not_text_is_replaced_and_still_fits() {
-        let mut body = hello().encode();
-        let at = body.len() - 48 - hello().build.len() - 1;
-        body.truncate(at);
-        body.push(BUILD_BYTES_MAX as u8);
-        body.extend_from_slice(&[0xFF; BUILD_BYTES_MAX]);
+        let mut body = Hello { build: "x".repeat(BUILD_BYTES_MAX), ..hello() }.encode();
+        body.iter_mut().filter(|byte| **byte == b'x').for_each(|byte| *byte = 0xFF);
         let read = Hello::decode(&body).unwrap();
         assert_eq!(read.build, "\u{FFFD}".repeat(BUILD_BYTES_MAX / 3));
     }
@@ -461,6 +496,8 @@ mod tests {
     fn golden_greetings() {
         let greetings = [
             Greeting::Hello(hello()),
+            Greeting::Hello(Hello { route: Route::TunnelTo(HostId(19)), ..hello() }),
+            Greeting::Hello(Hello { route: Route::Via(HostId(20)), ..hello() }),
             Greeting::Ready { known: hello().known },
             Greeting::Refusal { reason: Reason::Version, text: "no".into() },
             Greeting::Challenge([1; 16]),

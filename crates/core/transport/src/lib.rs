@@ -7,7 +7,8 @@
 //! In reading order: `hello` and `greet` (handshake), `wire` (frames), `send_queues` (outgoing data
 //! and running calls), `conn` (the task of a connection), `arrivals` and `serve` (incoming frames
 //! and requests), `call` (outgoing requests), `connections` (the connected peers), `dial` and
-//! `accept` (opening and accepting connections). [`lan`] and `srv` find the addresses of peers.
+//! `accept` (opening and accepting connections), `relay` (connections through a third peer).
+//! [`lan`] and `srv` find the addresses of peers.
 #![forbid(unsafe_code)]
 
 mod accept;
@@ -26,6 +27,7 @@ pub mod memory;
 mod network;
 mod options;
 mod refusal;
+mod relay;
 mod revocations;
 mod secret;
 mod send_queues;

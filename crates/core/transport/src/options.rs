@@ -95,6 +95,8 @@ pub struct Limits {
     pub half_open_max: usize,
     /// Maximum number of connections; 1 to 1,000,000. Additional connections are rejected.
     pub connections_max: usize,
+    /// The maximum number of connections that this peer relays between other peers; 0 to 65,536.
+    pub tunnels_max: usize,
 }
 
 impl Default for Limits {
@@ -109,6 +111,7 @@ impl Default for Limits {
             stream_window_bytes: 1 << 20,
             half_open_max: 128,
             connections_max: 10_000,
+            tunnels_max: 64,
         }
     }
 }
@@ -171,6 +174,7 @@ impl Options {
         within("stream_window_bytes", limits.stream_window_bytes as usize, 4 << 10..=64 << 20)?;
         within("half_open_max", limits.half_open_max, 1..=65_536)?;
         within("connections_max", limits.connections_max, 1..=1_000_000)?;
+        within("tunnels_max", limits.tunnels_max, 0..=65_536)?;
         within("length of build", self.build.len(), 0..=crate::hello::BUILD_BYTES_MAX)?;
         if self.versions.is_empty() {
             return Err(format!("`versions` is empty ({:?})", self.versions));

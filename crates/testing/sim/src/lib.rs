@@ -16,6 +16,7 @@
 //! * [`etcd`]: the whole cell with the etcd API.
 //! * [`rollbacks`]: the whole cell with restored snapshots, long outages and forced recoveries.
 //! * [`upgrades`]: the whole cell during a rolling upgrade, with rollbacks.
+//! * [`partitions`]: the whole cell during a lasting partial partition.
 //! * [`plan`]: the plan of a run, generated from its seed: the number of peers, cohorts and
 //!   clients, and the faults.
 //! * [`workload`]: clients; [`watcher`]: watch clients; [`nemesis`]: fault injection; [`finale`]:
@@ -41,6 +42,7 @@ pub mod machine;
 pub mod nemesis;
 pub mod net;
 pub mod panics;
+pub mod partitions;
 pub mod plan;
 pub mod process;
 pub mod rng;

@@ -3,7 +3,7 @@
 
 use super::trace::Trace;
 use super::world::{Failure, Outcome};
-use super::{Plan, apps, cohorts, data, etcd, geo, rollbacks, upgrades, whole};
+use super::{Plan, apps, cohorts, data, etcd, geo, partitions, rollbacks, upgrades, whole};
 use crate::say;
 use serde::{Deserialize, Serialize};
 use skein_model::planted::{self, Bug};
@@ -45,6 +45,8 @@ pub enum What {
     Rollbacks,
     /// The whole cell during a rolling upgrade.
     Upgrades,
+    /// The whole cell during a lasting partial partition.
+    Partitions,
 }
 
 impl What {
@@ -62,6 +64,7 @@ impl What {
             What::Etcd => "etcd",
             What::Rollbacks => "rollbacks",
             What::Upgrades => "upgrades",
+            What::Partitions => "partitions",
         }
     }
 
@@ -75,6 +78,7 @@ impl What {
             What::Etcd => etcd::plan(seed).brief(),
             What::Rollbacks => rollbacks::plan(seed).brief(),
             What::Upgrades => upgrades::plan(seed).brief(),
+            What::Partitions => partitions::plan(seed).brief(),
         }
     }
 }
@@ -183,6 +187,7 @@ fn here(what: What, seed: u64, print: Print, moved: Arc<AtomicU64>) -> Report {
         What::Etcd => etcd::simulate(seed, trace),
         What::Rollbacks => whole::simulate(rollbacks::plan(seed), trace),
         What::Upgrades => upgrades::simulate(seed, trace),
+        What::Partitions => partitions::simulate(seed, trace),
     };
     let (outcome, why) = match result {
         Ok(outcome) => (outcome, None),

@@ -178,10 +178,13 @@ fn is_silent(status: &CellStatus, peer: &PeerStatus) -> bool {
     peer.unresponsive || !peer.connected && cohorts.any(|it| it.origin.contains(&peer.host))
 }
 
-/// The peers that can be relied on for a quorum: they respond, and report no storage fault.
+/// The peers that can be relied on for a quorum: they respond, report no storage fault, and do not
+/// depend on a relay, which could be the next peer to fail.
 pub fn working_peers(status: &CellStatus) -> BTreeSet<HostId> {
     let is_about = |host: HostId, it: &ReportedAlert| match it.alert.kind {
-        AlertKind::PeerDown | AlertKind::HostMissing => it.alert.subject == host.to_string(),
+        AlertKind::PeerDown | AlertKind::PeerRelayed | AlertKind::HostMissing => {
+            it.alert.subject == host.to_string()
+        }
         AlertKind::ReplicaFailed
         | AlertKind::ReplicaRebuilding
         | AlertKind::RecoveryNeeded
@@ -279,6 +282,11 @@ pub fn explain(kind: AlertKind) -> (&'static str, &'static str) {
             "a peer's process, machine or network is down",
             "restart the peer; if it is permanently lost, replace it, or run `skein forget HOST` if \
              it held no rows",
+        ),
+        AlertKind::PeerRelayed => (
+            "two running peers cannot connect to each other, so a third peer relays their traffic",
+            "check the routes and firewalls between the two peers, and their advertised addresses; \
+             do not stop a peer until the alert clears",
         ),
         AlertKind::HostMissing => (
             "the atlas lists a host that has not joined, or was removed with `skein forget`",
@@ -448,6 +456,15 @@ mod tests {
         status.peers[2].unresponsive = true;
         let expected = format!("No response from {}. Cannot tolerate the loss of another peer.", HostId(3));
         assert_eq!(diagnose(&status).summary, expected);
+    }
+
+    #[test]
+    fn no_peer_may_fail_while_two_of_three_voters_depend_on_a_relay() {
+        let mut status = status(&[&[1, 2, 3]]);
+        let alert =
+            Alert { kind: AlertKind::PeerRelayed, subject: HostId(3).to_string(), detail: String::new() };
+        status.alerts.push(ReportedAlert { alert, reported_by: HostId(2) });
+        assert_eq!(diagnose(&status).may_fail, Some(0));
     }
 
     #[test]

@@ -6,6 +6,7 @@ use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
 use futures_util::stream::BoxStream;
+use skein_api::alerts::{Alert, AlertKind};
 use skein_catalog::{CatalogLink, LinkError};
 use skein_model::{HostId, RaftGroupId, VersionGate, locked};
 use skein_raft::{MessageOrder, PeerError, Peers, ReplicaAddr};
@@ -88,6 +89,21 @@ impl PeerClient {
     /// The hosts that are connected now.
     pub(crate) fn connected(&self) -> Vec<PeerInfo> {
         self.transport.get().map(Transport::connected).unwrap_or_default()
+    }
+
+    /// An alert for each host whose connection is relayed by a third peer.
+    pub(crate) fn relay_alerts(&self) -> Vec<Alert> {
+        let alert = |peer: PeerInfo| {
+            let (host, relay) = (peer.identity.host, peer.via?);
+            let why = self.transport()?.failure(host).map(|why| format!(" ({why})")).unwrap_or_default();
+            let detail = format!(
+                "cannot be reached directly from {}{why}, so {relay} relays the connection; next: check \
+                 the network between the two peers",
+                self.me.host
+            );
+            Some(Alert { kind: AlertKind::PeerRelayed, subject: host.to_string(), detail })
+        };
+        self.connected().into_iter().filter_map(alert).collect()
     }
 
     fn send_to_replica(

@@ -17,7 +17,12 @@ use tokio::time::Instant;
 impl PeerState {
     /// This peer's report.
     pub(crate) fn own_report(&self) -> HostReport {
-        HostReport { led: self.led(), alerts: self.alerts.list() }
+        // Report relayed connections without the usual delay. Otherwise the cell would briefly look
+        // healthy, and a waiting drain would approve stopping the relay.
+        let mut alerts = self.alerts.list();
+        alerts.retain(|alert| alert.kind != AlertKind::PeerRelayed);
+        alerts.extend(self.client.relay_alerts());
+        HostReport { led: self.led(), alerts }
     }
 
     /// The state of the groups that this peer leads with a majority.
@@ -138,7 +143,7 @@ impl PeerState {
                 }
             }
             for alert in report.alerts {
-                if alert.kind == AlertKind::PeerDown
+                if matches!(alert.kind, AlertKind::PeerDown | AlertKind::PeerRelayed)
                     && let Ok(down) = alert.subject.parse()
                 {
                     all.broken_links.push([host, down]);

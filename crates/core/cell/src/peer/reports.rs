@@ -30,7 +30,7 @@ pub(crate) struct Reports {
     pub(crate) alerts: BTreeMap<(AlertKind, String), (HostId, String)>,
     /// The hosts in the scope that did not respond in time, or are known to be down.
     pub(crate) unresponsive: BTreeSet<HostId>,
-    /// Pairs of hosts, of which the first has reported that it cannot reach the second.
+    /// Pairs of hosts, of which the first has reported that it cannot reach the second directly.
     pub(crate) broken_links: Vec<[HostId; 2]>,
 }
 

@@ -38,10 +38,11 @@ const LEADER_KEPT: Duration = Duration::from_secs(5);
 /// size.
 const WATCHED_MIN: usize = 16;
 /// The kinds of alerts that only this module raises and clears.
-const KINDS: [AlertKind; 8] = [
+const KINDS: [AlertKind; 9] = [
     AlertKind::NotServing,
     AlertKind::NoMajority,
     AlertKind::PeerDown,
+    AlertKind::PeerRelayed,
     AlertKind::HostMissing,
     AlertKind::HailUnanswered,
     AlertKind::ReplicaFailed,
@@ -107,6 +108,7 @@ impl Job for CheckHealth {
                 format!("no peers found: {why}"),
             );
         }
+        found.extend(peer.client.relay_alerts().into_iter().map(|it| ((it.kind, it.subject), it.detail)));
         let mut lasting = lasting(found, &mut self.since, Instant::now());
         for kind in KINDS {
             let present = lasting.extract_if(.., |(it, _), _| *it == kind);
@@ -175,6 +177,12 @@ fn faults(look: &HealthInputs) -> Faults {
             };
             let next = match down.is_empty() {
                 true => "next: see the other alerts for replicas that have stopped".to_owned(),
+                // The other replicas may well have a leader, so do not suggest a forced recovery.
+                false if decide(hosts, &(hosts - &down)) => format!(
+                    "this peer reaches a majority of its hosts, but not {}; next: run `skein status` on \
+                     another peer, and see the other alerts for replicas that have stopped",
+                    listed(&down)
+                ),
                 false => format!(
                     "waiting for {} of its {} hosts, which cannot be reached ({}); next: bring a \
                      majority back online to recover without data loss; if their directories are \
@@ -423,6 +431,17 @@ mod tests {
         assert_eq!(no_majority(&look), ["cohort 0", "cohort 1"]);
         look.unreachable.remove(&HostId(5));
         assert_eq!(no_majority(&look), ["cohort 0"]);
+    }
+
+    #[test]
+    fn a_forced_recovery_is_suggested_only_if_a_majority_is_unreachable() {
+        let mut look = look(1, &[&[1, 2, 3]]);
+        look.replicas.insert(look.state.cohorts[0].group, false);
+        let suggests_recovery = [2, 3].map(|host| {
+            look.unreachable.insert(HostId(host), "timed out".into());
+            faults(&look)[&(AlertKind::NoMajority, "cohort 0".to_owned())].contains("skein recover")
+        });
+        assert_eq!(suggests_recovery, [false, true]);
     }
 
     #[test]

@@ -3,7 +3,7 @@
 use crate::support::*;
 use bytes::{Bytes, BytesMut};
 use skein_model::{CellId, HostId};
-use skein_transport::hello::{Greeting, HEAD_BYTES, Head, Hello};
+use skein_transport::hello::{Greeting, HEAD_BYTES, Head, Hello, Route};
 use skein_transport::memory::MemoryNetwork;
 use skein_transport::wire::{Frame, Status};
 use skein_transport::{CallError, Io, Mark, Network, Options, Reason, Secret, Unreachable};
@@ -179,6 +179,7 @@ fn hello() -> Hello {
         build: String::new(),
         mark: None,
         known: None,
+        route: Route::Direct,
     }
 }
 

@@ -5,6 +5,7 @@ mod calls;
 mod handshake;
 mod one_way_messages;
 mod ordered_messages;
+mod relays;
 mod streams;
 mod support;
 mod tls;

@@ -8,7 +8,7 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::{ClientConfig, RootCertStore};
 use skein_model::HostId;
 use skein_transport::cert::{Pem, make_ca, make_peer};
-use skein_transport::hello::{Greeting, Head, Hello};
+use skein_transport::hello::{Greeting, Head, Hello, Route};
 use skein_transport::memory::MemoryNetwork;
 use skein_transport::{
     CallError, Io, Network, Options, Reason, Revocation, StartError, Tcp, Tls, Transport, host_name,
@@ -95,6 +95,7 @@ async fn a_certificate_has_to_name_the_host_that_shows_it() {
         build: String::new(),
         mark: None,
         known: None,
+        route: Route::Direct,
     };
     io.write_all(&Greeting::Hello(hello).encode()).await.unwrap();
     let mut response = Vec::new();

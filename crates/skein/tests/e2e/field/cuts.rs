@@ -95,7 +95,7 @@ fn a_connected_majority_goes_on_though_the_old_leader_reaches_one_of_it() {
 
 #[test]
 #[ignore = "takes ten seconds or more; .ci/run includes it"]
-fn a_follower_that_is_partitioned_from_its_leader_counts_as_one_failed_voter() {
+fn a_partitioned_follower_serves_through_a_relay_but_is_not_relied_on() {
     let Some(nets) = or_skip("namespaces", Nets::new(4)) else { return };
     let root = tempfile::tempdir().unwrap();
     let [first, _second, follower, observer] = [0, 1, 2, 3].map(|peer| start(&nets, peer, &root));
@@ -106,28 +106,37 @@ fn a_follower_that_is_partitioned_from_its_leader_counts_as_one_failed_voter() {
     let refused =
         ask(&observer.admin, "POST", &format!("/admin/forget?host={}&revoke=true", host(1)), &[], b"");
     assert_eq!(refused.status, 409, "{}", refused.text());
-    within(|| (follower.metric("skein_alerts{name=\"no-majority\"}") == 2.0).then_some(()));
-    // The observer still reaches all voters, so only the leaders can tell it about the fault.
-    within(|| {
-        let status = observer.status();
-        let is_available = !status["problems"].to_string().contains("no-majority");
-        (is_available && status["peers"][2]["unresponsive"] == true).then_some(())
+    // The observer still reaches all voters, and becomes the relay.
+    within(|| (follower.metric("skein_alerts{name=\"peer-relayed\"}") == 2.0).then_some(()));
+    within(|| acknowledges(&follower, "during").then_some(()));
+    let status = within(|| {
+        let status = follower.status();
+        status["problems"].as_array()?.iter().all(|it| it["name"] == "peer-relayed").then_some(status)
     });
-    within(|| acknowledges(&observer, "after").then_some(()));
+    assert!(status["problems"].to_string().contains(&format!("{} relays", host(3))), "{status}");
+    assert_eq!((&status["well"], &status["mayFail"]), (&json!(false), &json!(0)));
+    set_cut(&nets, 2, &[0, 1], false);
+    within(|| (observer.status()["mayFail"] == 1).then_some(()));
+    follower.clears("peer-relayed");
 }
 
 #[test]
+#[ignore = "takes ten seconds or more; .ci/run includes it"]
 fn a_drain_does_not_approve_stopping_the_only_peer_that_reaches_both_others() {
     let Some(nets) = or_skip("namespaces", Nets::new(3)) else { return };
     let root = tempfile::tempdir().unwrap();
-    let [first, _second, bridge] = [0, 1, 2].map(|peer| start(&nets, peer, &root));
+    let [first, second, bridge] = [0, 1, 2].map(|peer| start(&nets, peer, &root));
     apply_atlas(&first, 3);
     within(|| (bridge.status()["mayFail"] == 1).then_some(()));
     let drain = |timeout: &str| run(&["drain", "--wait", "--timeout", timeout, "--url", &bridge.admin_url()]);
     let output = drain("1m");
     assert!(output.status.success(), "{output:?}");
     set_cut(&nets, 0, &[1], true);
-    // The leaders have not noticed the partition yet.
-    let output = drain("1s");
-    assert!(!output.status.success() && said(&output).contains("loss of quorum"), "{output:?}");
+    // The drain starts before the leaders notice the partition, and ends after it is masked.
+    within(|| {
+        let is_relayed = second.metric("skein_alerts{name=\"peer-relayed\"}") == 1.0;
+        let output = drain("1s");
+        assert!(!output.status.success(), "{output:?}");
+        (is_relayed && said(&output).contains("loss of quorum")).then_some(())
+    });
 }

@@ -278,6 +278,14 @@ fn four_cohorts_on_three_peers_lose_nothing_whichever_peer_falls_out() {
 
 #[test]
 #[ignore = "takes ten seconds or more; .ci/run includes it"]
+fn batches_continue_while_the_leaders_of_two_cohorts_cannot_reach_each_other() {
+    if or_skip("namespaces", Nets::new(0)).is_some() {
+        torture(2, 1, UNDER_TEST, &[Some((1, Fault::Deaf(2))); 3]);
+    }
+}
+
+#[test]
+#[ignore = "takes ten seconds or more; .ci/run includes it"]
 fn an_upgrade_with_a_rollback_and_a_finalisation_loses_nothing() {
     let from = std::env::var("SKEIN_UPGRADE_FROM").unwrap_or_else(|_| UNDER_TEST.to_owned());
     let [upgrade, roll_back, finalize] =

@@ -16,6 +16,7 @@ fn search(bug: Bug, flags: &[&str]) -> bool {
         _ if bug.is_in_etcd() => "etcd",
         _ if bug.is_in_rollbacks() => "rollbacks",
         _ if bug.is_in_upgrades() => "upgrades",
+        _ if bug.is_in_partitions() => "partitions",
         _ => "cell",
     };
     let ran = Command::new(env!("CARGO_BIN_EXE_skein-sim"))

@@ -33,11 +33,14 @@ const STAGE_MILLIS: u64 = 25_000;
 /// The period at the end of a stage in which each peer must start and commit a probe, in ms.
 const WINDOW_MILLIS: u64 = 10_000;
 
-/// The plan for a seed. The nemesis injects only faults that must not stop writes for long.
+/// The plan for a seed. The load is light, because a run is long. The nemesis injects only faults
+/// that must not stop writes for long.
 pub fn plan(seed: u64) -> Plan {
     let faults = [Fault::Drain, Fault::Move];
     Plan {
         clients: 1,
+        think_millis: 800,
+        tick_millis: 8,
         chaos_millis: 3 * STAGE_MILLIS + 1000,
         pause_millis: 12_000,
         faults: faults[..1 + (seed % 2) as usize].to_vec(),

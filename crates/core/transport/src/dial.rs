@@ -328,14 +328,10 @@ impl Connections {
             }
             Ok(Err(refused)) => refused,
             Err(_) => {
-                let text = "the remote peer did not complete the handshake in time".into();
-                self.refusals.note(
-                    By::Us,
-                    Reason::Slow,
-                    to,
-                    "the remote peer did not complete the handshake in time",
-                );
-                return Err(DialFailure::new(Unreachable::TimedOut, text));
+                let text = "the remote peer did not complete the handshake in time; it may be paused or \
+                            overloaded, or the network may be dropping large packets";
+                self.refusals.note(By::Us, Reason::Slow, to, text);
+                return Err(DialFailure::new(Unreachable::TimedOut, text.into()));
             }
         };
         let Refused { by, reason, text } = refused;

@@ -12,7 +12,7 @@
 use crate::api::{Identity, Mark, PeerInfo, Revocation};
 use crate::conn::{Conn, Origin};
 use crate::connections::Connections;
-use crate::hello::{Greeting, GreetingError, HEAD_BYTES, Head, Hello, MAGIC, Route};
+use crate::hello::{BODY_BYTES_MAX, Greeting, GreetingError, HEAD_BYTES, Head, Hello, MAGIC, Route};
 use crate::https::HANDSHAKE_BYTE;
 use crate::network::Io;
 use crate::refusal::{By, Reason};
@@ -366,7 +366,10 @@ async fn say_hello(
     if let Some(challenges) = challenges {
         say(io, &Greeting::Proof(challenges.secret.prove(us, &[&challenges.covered(&hello)]))).await?;
     }
-    say(io, &Greeting::Hello(hello)).await
+    // Fill at least one packet, as IS-IS does with its hellos. A link that drops full-sized packets
+    // (an MTU black hole) then fails the handshake and is bypassed, instead of stalling later.
+    io.write_all(&Greeting::Hello(hello).encode_padded(BODY_BYTES_MAX)).await?;
+    io.flush().await
 }
 
 /// Reads the remote end's hello. If challenges were exchanged, the hello must have a valid proof.

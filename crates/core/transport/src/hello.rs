@@ -1,5 +1,6 @@
 //! The wire format of the handshake messages, which both ends exchange before any frame. Their
-//! layout is the same in all wire versions: new fields are appended, and older releases skip them.
+//! layout is the same in all wire versions: new fields replace padding, and older releases skip
+//! them. Zero must therefore be a suitable default for a new field.
 //!
 //! ```text
 //! | magic: 8 bytes | kind: u8 | len of body: u16 le | crc32c of kind, len and body: u32 le | body |
@@ -12,6 +13,7 @@
 //! | newest mark of the sender |
 //! | last mark of the receiver that the sender knows; none from the connector |
 //! | route: u8, 0 direct, 1 tunnel to, 2 via; 0 from the listener | host: u64 le, 0 if direct |
+//! | padding: zeros, up to a body of 9,216 bytes |
 //!
 //! ready:   | last mark of the listener that the connector knows |
 //! mark:    | store, number, id: u64 le; all 0 for none |
@@ -33,8 +35,8 @@ use std::net::{IpAddr, SocketAddr};
 pub const BUILD_BYTES_MAX: usize = 64;
 /// The maximum length of a rejection message, in bytes. Longer messages are truncated.
 pub const TEXT_BYTES_MAX: usize = 512;
-/// The maximum body length in bytes.
-pub const BODY_BYTES_MAX: usize = 1024;
+/// The maximum body length in bytes. It exceeds the size of a jumbo frame.
+pub const BODY_BYTES_MAX: usize = 9 << 10;
 /// The header length in bytes.
 pub const HEAD_BYTES: usize = 15;
 /// The magic bytes that start every greeting. They cannot be mistaken for the start of a TLS or
@@ -178,7 +180,12 @@ fn checksum(kind: u8, body: &[u8]) -> u32 {
 impl Greeting {
     /// Encodes the header and body.
     pub fn encode(&self) -> Vec<u8> {
-        let (kind, body) = match self {
+        self.encode_padded(0)
+    }
+
+    /// Like [`Greeting::encode`], but appends zeros to a body that is shorter than `body_bytes_min`.
+    pub(crate) fn encode_padded(&self, body_bytes_min: usize) -> Vec<u8> {
+        let (kind, mut body) = match self {
             Greeting::Hello(hello) => (HELLO, hello.encode()),
             Greeting::Ready { known } => {
                 let mut body = Vec::new();
@@ -192,6 +199,7 @@ impl Greeting {
             Greeting::Revoked(Revocation::Host(host)) => (REVOKED_HOST, host.0.to_le_bytes().to_vec()),
             Greeting::Revoked(Revocation::Key(key)) => (REVOKED_KEY, key.0.to_vec()),
         };
+        body.resize(body.len().max(body_bytes_min), 0);
         let mut bytes = Vec::with_capacity(HEAD_BYTES + body.len());
         bytes.extend_from_slice(&MAGIC);
         bytes.push(kind);

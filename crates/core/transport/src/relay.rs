@@ -41,6 +41,14 @@ pub(crate) struct RelayAttempts {
     not_before: Option<Instant>,
 }
 
+/// A relayed connection that has completed its handshake.
+struct Relayed {
+    conn: Arc<Conn>,
+    greeted: Greeted,
+    /// The enclosing connection to the relay. It is never run, but holds the relay's credentials.
+    tunnel: Arc<Conn>,
+}
+
 impl State {
     /// A random sample of the directly connected peers other than `target`.
     fn relay_candidates(&mut self, target: HostId) -> Vec<(HostId, SocketAddr)> {
@@ -90,10 +98,19 @@ impl Connections {
             _ = stopped.wait_for(|stopped| *stopped) => return,
             opened = self.open_through_any(host, candidates) => opened,
         };
-        let registered = opened.filter(|(conn, _)| self.register(conn).is_ok());
+        let registered = opened.filter(|it| self.register(&it.conn).is_ok());
         self.end_relay_attempt(addr);
-        if let Some((conn, greeted)) = registered {
-            self.run(&conn, greeted).await;
+        let Some(Relayed { conn, greeted, tunnel }) = registered else { return };
+        // A relay can delay or drop traffic, so stop using it once it is no longer trusted.
+        let guard = async {
+            if let Some(handler) = self.handler() {
+                tunnel.guard(&*handler, &self).await;
+            }
+        };
+        tokio::select! {
+            biased;
+            _ = self.run(&conn, greeted) => {}
+            () = guard => {}
         }
     }
 
@@ -106,11 +123,7 @@ impl Connections {
     }
 
     /// Returns the first connection that completes its handshake, and cancels the others.
-    async fn open_through_any(
-        &self,
-        host: HostId,
-        candidates: Vec<(HostId, SocketAddr)>,
-    ) -> Option<(Arc<Conn>, Greeted)> {
+    async fn open_through_any(&self, host: HostId, candidates: Vec<(HostId, SocketAddr)>) -> Option<Relayed> {
         if candidates.is_empty() {
             return None;
         }
@@ -133,16 +146,17 @@ impl Connections {
         host: HostId,
         relay: HostId,
         relay_addr: SocketAddr,
-    ) -> Result<(Arc<Conn>, Greeted), String> {
+    ) -> Result<Relayed, String> {
         let io = self.options.network.connect(relay_addr).await.map_err(|error| error.to_string())?;
-        let tunnel = greet::connect(self, io, 0, Some(relay), Route::TunnelTo(host)).await;
-        let Greeted { mut io, first, .. } = tunnel.map_err(|refused| refused.text)?;
-        io.write_all(&first).await.map_err(|error| error.to_string())?;
         let number = self.next_id();
+        let origin = Origin { opener: self.options.identity.host, number, dialled: None, is_relayed: true };
+        let outer = greet::connect(self, io, number, Some(relay), Route::TunnelTo(host)).await;
+        let outer = outer.map_err(|refused| refused.text)?;
+        let (tunnel, Greeted { mut io, first, .. }) = (outer.conn(self, origin, 0), outer);
+        io.write_all(&first).await.map_err(|error| error.to_string())?;
         let greeted = greet::connect(self, io, number, Some(host), Route::Via(relay)).await;
         let greeted = greeted.map_err(|refused| refused.text)?;
-        let origin = Origin { opener: self.options.identity.host, number, dialled: None, is_relayed: true };
-        Ok((greeted.conn(self, origin, 0), greeted))
+        Ok(Relayed { conn: greeted.conn(self, origin, 0), greeted, tunnel })
     }
 
     /// Acts as the relay between an admitted peer and `target`, until either end closes the tunnel.
@@ -155,20 +169,21 @@ impl Connections {
             biased;
             _ = stopped.wait_for(|stopped| *stopped) => return,
             end = requester.guard(&*handler, self) => Err(io::Error::other(end)),
-            result = self.splice(greeted.io, target) => result,
+            result = self.splice(greeted.io, requester.peer.identity.host, target) => result,
         };
         if let Err(error) = result {
             tracing::debug!(from = %requester.peer.identity.host, to = %target, %error, "a tunnel ended");
         }
     }
 
-    async fn splice(&self, requester: Box<dyn Io>, target: HostId) -> io::Result<()> {
+    async fn splice(&self, requester: Box<dyn Io>, from: HostId, to: HostId) -> io::Result<()> {
         let _permit = self.tunnels.try_acquire().map_err(|_| io::Error::other("too many tunnels"))?;
         // The requester names only a host, so it cannot make this peer connect to any address.
-        let addr = self.state().book.get(&target).copied();
+        let addr = self.state().book.get(&to).copied();
         let addr = addr.ok_or_else(|| io::Error::other("the target's address is unknown"))?;
         let timeouts = &self.options.timeouts;
         let target = timeout(timeouts.connect, self.options.network.connect(addr)).await??;
+        tracing::info!(%from, %to, "relaying a connection between two peers");
         let (from_requester, to_requester) = tokio::io::split(requester);
         let (from_target, to_target) = tokio::io::split(target);
         // The ends exchange keepalive pings, so they have given up on a tunnel that is this quiet.

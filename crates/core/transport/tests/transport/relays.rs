@@ -13,6 +13,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::sleep;
 
 /// A network that rejects connections to one address while it is closed.
@@ -28,6 +29,38 @@ impl Network for Firewall {
             true => self.network.connect(to),
             false => Box::pin(std::future::ready(Err(io::ErrorKind::HostUnreachable.into()))),
         }
+    }
+
+    fn listen(&self, on: SocketAddr) -> BoxFuture<'static, io::Result<Box<dyn Listener>>> {
+        self.network.listen(on)
+    }
+}
+
+/// A network on which connections to one address stall at the first large packet.
+struct MtuBlackHole {
+    network: Arc<dyn Network>,
+    to: SocketAddr,
+}
+
+impl Network for MtuBlackHole {
+    fn connect(&self, to: SocketAddr) -> BoxFuture<'static, io::Result<Box<dyn Io>>> {
+        let mtu = if to == self.to { 1400 } else { usize::MAX };
+        let connecting = self.network.connect(to);
+        Box::pin(async move {
+            let (ours, theirs) = tokio::io::duplex(1 << 16);
+            let (mut sent, mut received) = tokio::io::split(theirs);
+            let (mut incoming, mut outgoing) = tokio::io::split(connecting.await?);
+            tokio::spawn(async move { tokio::io::copy(&mut incoming, &mut received).await });
+            tokio::spawn(async move {
+                let mut packet = vec![0; 1 << 16];
+                while let Ok(bytes @ 1..) = sent.read(&mut packet).await {
+                    if mtu < bytes || outgoing.write_all(&packet[..bytes]).await.is_err() {
+                        break;
+                    }
+                }
+            });
+            Ok(Box::new(ours) as Box<dyn Io>)
+        })
     }
 
     fn listen(&self, on: SocketAddr) -> BoxFuture<'static, io::Result<Box<dyn Listener>>> {
@@ -178,4 +211,32 @@ async fn a_relay_closes_the_tunnel_of_a_revoked_peer() {
     partition.relays[0].notes.revoked.lock().unwrap().push(Revocation::Host(partition.a.host));
     sleep(Duration::from_secs(2)).await;
     assert_eq!(partition.b.connected(), []);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_revoked_relay_is_abandoned() {
+    let partition = Partition::start(2, |_| {}).await;
+    assert!(partition.connects().await);
+    let revoked = partition.via()[0].unwrap();
+    partition.a.notes.revoked.lock().unwrap().push(Revocation::Host(revoked));
+    sleep(Duration::from_secs(2)).await;
+    assert!(partition.connects().await);
+    assert!(partition.via().iter().all(|via| via.is_some_and(|via| via != revoked)));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_link_that_drops_only_large_packets_is_bypassed() {
+    let configure = |options: &mut Options| {
+        if let host @ ..=2 = options.identity.host.0 as u16 {
+            options.network = Arc::new(MtuBlackHole { network: options.network.clone(), to: addr(3 - host) });
+        }
+    };
+    let partition = Partition::start(1, configure).await;
+    partition.is_repaired.store(true, Ordering::SeqCst);
+    assert!(partition.connects().await);
+    let body = Bytes::from(vec![5; 4000]);
+    for _ in 0..20 {
+        assert_eq!(partition.a.ask(&partition.b, ECHO, body.clone()).await, Ok(body.clone()));
+        sleep(Duration::from_secs(1)).await;
+    }
 }

@@ -11,6 +11,7 @@ use crate::progress;
 use crate::signals::Stops;
 use crate::status::fetch;
 use http::{Method, StatusCode};
+use skein_api::alerts::AlertKind;
 use skein_api::operating::{is_leader_changing, voter_sets, working_peers};
 use skein_api::peer_names::PeerLabels;
 use skein_api::status::{CellStatus, CohortStatus, Health, UNRESPONSIVE_AFTER};
@@ -47,7 +48,8 @@ pub async fn drain(args: DrainArgs) -> Result<Exit, CliError> {
                 .next("run this command again, with a URL that does not pass through a load balancer"));
         }
         let (held, risk) = (Held::of(&status), QuorumRisk::of(&status));
-        let looks_safe = held.is_nothing() && risk.down.is_empty() && !risk.changing;
+        let looks_safe =
+            held.is_nothing() && risk.down.is_empty() && risk.relayed.is_empty() && !risk.changing;
         if looks_safe && is_fresh {
             if risk.too_few_voters {
                 output::err(
@@ -74,7 +76,16 @@ pub async fn drain(args: DrainArgs) -> Result<Exit, CliError> {
             ));
         }
         let down = PeerLabels::new(&status.peers).list(&risk.down);
+        let relayed = PeerLabels::new(&status.peers).list(&risk.relayed);
         if !looks_safe && args.within.0 <= began.elapsed() {
+            if !risk.relayed.is_empty() {
+                return Err(CliError::new(Exit::Failed, "stopping this peer could cause a loss of quorum")
+                    .because(format!("these peers depend on a relay, which may be this peer: {relayed}"))
+                    .next(
+                        "repair the links that `skein status` reports as `peer-relayed`; then run this \
+                         command again, or end the drain with `skein rejoin`",
+                    ));
+            }
             if !risk.down.is_empty() {
                 return Err(CliError::new(Exit::Failed, "stopping this peer would cause a loss of quorum")
                     .because(format!(
@@ -102,6 +113,7 @@ pub async fn drain(args: DrainArgs) -> Result<Exit, CliError> {
             ));
         }
         let text = match risk.down.is_empty() {
+            _ if !risk.relayed.is_empty() => format!("waiting for direct connections to {relayed}"),
             true if looks_safe => "checking that the other voters respond".to_owned(),
             true if risk.changing => "waiting for a change of voters or leaders".to_owned(),
             true => held.describe(),
@@ -259,6 +271,8 @@ struct QuorumRisk {
     /// The unhealthy voters in groups that could tolerate losing this peer if those voters were
     /// healthy.
     down: BTreeSet<HostId>,
+    /// The peers with relayed connections. Any peer can be a relay, even one without replicas.
+    relayed: BTreeSet<HostId>,
     /// Whether the peer votes in a group that is too small to tolerate losing any voter.
     too_few_voters: bool,
     /// Whether any group is changing its voters or its leader. The status may omit the old voters,
@@ -286,6 +300,8 @@ impl QuorumRisk {
                 risk.down.extend(down);
             }
         }
+        let relayed = status.alerts.iter().filter(|it| it.alert.kind == AlertKind::PeerRelayed);
+        risk.relayed = relayed.filter_map(|it| it.alert.subject.parse().ok()).collect();
         risk
     }
 }

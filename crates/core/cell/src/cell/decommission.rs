@@ -116,8 +116,10 @@ fn needed(state: &CatalogState, host: HostId, reports: &Reports) -> Option<Neede
     // Skip single-host cohorts, because the catalog itself refuses to forget such a cohort's only
     // host.
     let shared = state.known_groups().filter(|it| it.begun && it.hosts.contains(&host) && 1 < it.hosts.len());
-    let groups: Vec<RaftGroupId> = shared.map(|it| it.group).chain([RaftGroupId::CATALOG]).collect();
-    groups.into_iter().find_map(|group| {
+    let own: Vec<RaftGroupId> = shared.map(|it| it.group).chain([RaftGroupId::CATALOG]).collect();
+    // The host may be the relay between the voters of any other group.
+    let others = reports.led.keys().filter(|group| !own.contains(group));
+    own.iter().chain(others).copied().find_map(|group| {
         let Some((_, status)) = reports.led.get(&group) else {
             // No leader has reported on this group, so treat the host as needed if it may be a
             // voter. This also applies to the catalog's group: a missing report does not prove that
@@ -142,9 +144,10 @@ fn needed(state: &CatalogState, host: HostId, reports: &Reports) -> Option<Neede
         let could_lead = |a: &HostId| quorum <= responding.iter().filter(|b| !is_cut(*a, **b)).count();
         let lacks_quorum = responding.len() < quorum;
         match silent {
+            _ if !lacks_quorum && !responding.iter().any(could_lead) => Some(Needed::Partitioned(group)),
+            _ if !own.contains(&group) => None,
             _ if lacks_quorum && !lost.is_empty() => Some(Needed::Filling(group, lost)),
             Some(other) if lacks_quorum => Some(Needed::Unresponsive(group, other)),
-            _ if !lacks_quorum && !responding.iter().any(could_lead) => Some(Needed::Partitioned(group)),
             _ => status.changing.then_some(Needed::Changing(group)),
         }
     })
@@ -210,6 +213,18 @@ mod tests {
         reports.broken_links.push([HostId(2), HostId(3)]);
         assert_eq!(needed(&state, HostId(1), &reports), Some(Needed::Partitioned(group)));
         assert_eq!(needed(&state, HostId(2), &reports), None);
+    }
+
+    #[test]
+    fn a_host_is_needed_while_another_cohort_has_a_quorum_only_through_a_relay() {
+        let mut state = state_of(&[&[1, 2, 3]]);
+        state.members.insert(HostId(4), StoreId(104));
+        let group = state.cohorts[0].group;
+        let mut reports = leaders([led(group, &[(1, 101), (2, 102), (3, 103)])]);
+        reports.broken_links.push([HostId(1), HostId(2)]);
+        assert_eq!(needed(&state, HostId(4), &reports), None);
+        reports.unresponsive.insert(HostId(3));
+        assert_eq!(needed(&state, HostId(4), &reports), Some(Needed::Partitioned(group)));
     }
 
     #[test]

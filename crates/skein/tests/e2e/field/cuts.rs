@@ -115,6 +115,8 @@ fn a_partitioned_follower_serves_through_a_relay_but_is_not_relied_on() {
     });
     assert!(status["problems"].to_string().contains(&format!("{} relays", host(3))), "{status}");
     assert_eq!((&status["well"], &status["mayFail"]), (&json!(false), &json!(0)));
+    let drain = run(&["drain", "--wait", "--timeout", "2s", "--url", &observer.admin_url()]);
+    assert!(!drain.status.success() && said(&drain).contains("depend on a relay"), "{drain:?}");
     set_cut(&nets, 2, &[0, 1], false);
     within(|| (observer.status()["mayFail"] == 1).then_some(()));
     follower.clears("peer-relayed");
@@ -137,6 +139,6 @@ fn a_drain_does_not_approve_stopping_the_only_peer_that_reaches_both_others() {
         let is_relayed = second.metric("skein_alerts{name=\"peer-relayed\"}") == 1.0;
         let output = drain("1s");
         assert!(!output.status.success(), "{output:?}");
-        (is_relayed && said(&output).contains("loss of quorum")).then_some(())
+        (is_relayed && said(&output).contains("depend on a relay")).then_some(())
     });
 }

@@ -40,7 +40,7 @@ tests:
   - interval: 1m
     input_series:
       - series: 'skein_alerts{job="skein",instance="db1",name="no-majority"}'
-        values: 0 0 2 0
+        values: 0 2 2 0
     alert_rule_test:
       - { eval_time: 1m, alertname: SkeinNoMajority, exp_alerts: [] }
       - eval_time: 2m

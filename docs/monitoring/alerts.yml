@@ -20,6 +20,8 @@ groups:
 
       - alert: SkeinNoMajority
         expr: skein_alerts{name="no-majority"} > 0
+        # A peer also raises this alert for a few seconds while it routes around a broken link.
+        for: 20s
         labels: { severity: page }
         annotations:
           summary: "{{ $value }} cohorts have no quorum, according to {{ $labels.instance }}"

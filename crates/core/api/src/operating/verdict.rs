@@ -286,7 +286,7 @@ pub fn explain(kind: AlertKind) -> (&'static str, &'static str) {
         AlertKind::PeerRelayed => (
             "two running peers cannot connect to each other, so a third peer relays their traffic",
             "check the routes and firewalls between the two peers, and their advertised addresses; \
-             do not stop a peer until the alert clears",
+             keep the relay running until the alert clears",
         ),
         AlertKind::HostMissing => (
             "the atlas lists a host that has not joined, or was removed with `skein forget`",

@@ -97,8 +97,8 @@ impl PeerClient {
             let (host, relay) = (peer.identity.host, peer.via?);
             let why = self.transport()?.failure(host).map(|why| format!(" ({why})")).unwrap_or_default();
             let detail = format!(
-                "cannot be reached directly from {}{why}, so {relay} relays the connection; next: check \
-                 the network between the two peers",
+                "cannot be reached directly from {}{why}, so {relay} relays the connection; next: repair \
+                 the network between the two peers, and keep the relay running until then",
                 self.me.host
             );
             Some(Alert { kind: AlertKind::PeerRelayed, subject: host.to_string(), detail })

@@ -138,8 +138,8 @@ impl Handler for PeerServer {
     }
 
     fn up(&self, peer: &PeerInfo) {
-        tracing::info!(host = %peer.identity.host, addr = %peer.addr, build = %peer.build, "connected to a peer");
-        let host = peer.identity.host;
+        let (host, relay) = (peer.identity.host, peer.via.map(tracing::field::display));
+        tracing::info!(%host, addr = %peer.addr, build = %peer.build, relay, "connected to a peer");
         self.gossip.reached(host, true);
         let Ok(peer) = self.peer() else { return };
         peer.groups.all().iter().for_each(|(_, cohort)| cohort.peer_up(host));

@@ -176,7 +176,8 @@ fn faults(look: &HealthInputs) -> Faults {
                 _ => "its rows cannot be read or written",
             };
             let next = match down.is_empty() {
-                true => "next: see the other alerts for replicas that have stopped".to_owned(),
+                true => "next: if this lasts, see the other alerts for stopped replicas or broken links"
+                    .to_owned(),
                 // The other replicas may well have a leader, so do not suggest a forced recovery.
                 false if decide(hosts, &(hosts - &down)) => format!(
                     "this peer reaches a majority of its hosts, but not {}; next: run `skein status` on \
@@ -192,7 +193,7 @@ fn faults(look: &HealthInputs) -> Faults {
                     listed(&down)
                 ),
             };
-            let detail = format!("no leader has a quorum, so {lost}; {next}");
+            let detail = format!("this peer knows no leader with a quorum, so {lost}; {next}");
             fault(AlertKind::NoMajority, state.group_name(*group), detail);
         }
     }

@@ -183,7 +183,7 @@ impl Greeting {
         self.encode_padded(0)
     }
 
-    /// Like [`Greeting::encode`], but appends zeros to a body that is shorter than `body_bytes_min`.
+    /// Like [`Greeting::encode`], but pads a body shorter than `body_bytes_min` with zeros.
     pub(crate) fn encode_padded(&self, body_bytes_min: usize) -> Vec<u8> {
         let (kind, mut body) = match self {
             Greeting::Hello(hello) => (HELLO, hello.encode()),

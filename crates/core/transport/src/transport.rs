@@ -193,8 +193,8 @@ impl Transport {
         self.shared.board.connected()
     }
 
-    /// The address and error from the last attempt to reach a host. `None` if that attempt succeeded,
-    /// or if no attempt has been made.
+    /// The address and error from the last attempt to reach a host. `None` if that attempt
+    /// succeeded, or if no attempt has been made.
     pub fn failure(&self, host: HostId) -> Option<String> {
         self.shared.board.state().failure(host)
     }

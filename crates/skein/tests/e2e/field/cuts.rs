@@ -107,7 +107,7 @@ fn a_partitioned_follower_serves_through_a_relay_but_is_not_relied_on() {
         ask(&observer.admin, "POST", &format!("/admin/forget?host={}&revoke=true", host(1)), &[], b"");
     assert_eq!(refused.status, 409, "{}", refused.text());
     // The observer still reaches all voters, and becomes the relay.
-    within(|| (follower.metric("skein_alerts{name=\"peer-relayed\"}") == 2.0).then_some(()));
+    follower.raises("peer-relayed");
     within(|| acknowledges(&follower, "during").then_some(()));
     let status = within(|| {
         let status = follower.status();

@@ -171,7 +171,9 @@ async fn probe(partition: Rc<RefCell<Partition>>, shared: Rc<Shared>, peer: Rc<W
         let (id, ops) = (TxId::from_be_bytes(&rng.draw().to_be_bytes()), (0..PROBE_ROWS).map(op).collect());
         let tx = Transaction { id, id_from_client: false, condition: None, author: None, ops };
         let began = shared.millis();
-        if let Ok(CallResult::Committed(_)) = peer.write(tx, Instant::now() + Duration::from_secs(3)).await {
+        let result = peer.write(tx, Instant::now() + Duration::from_secs(3)).await;
+        shared.trace.say(|| format!("peer-{index} probes: {result:?}"));
+        if let Ok(CallResult::Committed(_)) = result {
             partition.borrow_mut().committed.insert(index, began);
         }
         sleep(Duration::from_secs(1)).await;

@@ -134,7 +134,10 @@ fn a_drain_does_not_approve_stopping_the_only_peer_that_reaches_both_others() {
     let output = drain("1m");
     assert!(output.status.success(), "{output:?}");
     set_cut(&nets, 0, &[1], true);
-    // The drain starts before the leaders notice the partition, and ends after it is masked.
+    // The leaders have not noticed the partition yet.
+    let output = drain("1s");
+    assert!(!output.status.success() && said(&output).contains("loss of quorum"), "{output:?}");
+    // No drain may succeed while the partition is being masked, or afterwards.
     within(|| {
         let is_relayed = second.metric("skein_alerts{name=\"peer-relayed\"}") == 1.0;
         let output = drain("1s");

@@ -5,8 +5,9 @@
 //! the leader queries the anchor and, if the attempt is staged, all participants.
 //! [`skein_cohort::two_phase`] describes how their responses are interpreted. Initially, these
 //! requests have no side effects. After a longer timeout, cohorts that have not prepared or staged
-//! the attempt reject it permanently, so that its locks can be released. Several peers can safely
-//! run recovery concurrently, because the anchor's record is authoritative.
+//! the attempt reject it permanently, so that its locks can be released. A new leader skips these
+//! timeouts for the attempts that it inherits. Several peers can safely run recovery concurrently,
+//! because the anchor's record is authoritative.
 
 use crate::peer::routing::router::unexpected;
 use crate::peer::routing::routes::{Place, Routes};

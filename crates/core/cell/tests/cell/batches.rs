@@ -239,12 +239,12 @@ async fn transfers_go_on_when_a_peer_that_runs_some_of_them_and_leads_cohorts_is
 }
 
 /// Prepares operations in the cohort of their rows, like a coordinator that then fails.
-async fn prepare(peers: &Peers, tx: Transaction, stage: Option<Stage>) {
+async fn prepare(peers: &Peers, tx: Transaction, attempt: u32, stage: Option<Stage>) {
     let position = row_hash(TABLE, &tx.ops[0].key) as usize & 3;
     let state = peers.cell(1).state();
     let replicas = peers.cell(1).monitor().replicas();
     let (_, cohort) = replicas.iter().find(|it| it.0 == state.cohorts[position].group).unwrap();
-    let begin = Begin { tx, fingerprint: 0, attempt: 1, division: state.division, stage };
+    let begin = Begin { tx, fingerprint: 0, attempt, division: state.division, stage };
     let response = cohort.begin(begin, Duration::from_secs(10), soon()).await;
     assert!(matches!(response, Ok(TxState::Prepared { .. })), "{response:?}");
 }
@@ -271,8 +271,8 @@ async fn recovery_commits_an_acknowledged_batch_with_a_skipped_operation() {
     let tx = batch(peers.cell(1), vec![update(&written, "2")]);
     let participants = [&written, &existing].map(|key| row_hash(TABLE, key.as_bytes())).to_vec();
     tokio::join!(
-        prepare(&peers, tx.with_ops(vec![skipped(&existing)]), None),
-        prepare(&peers, tx.clone(), Some(Stage { owner: 1, participants })),
+        prepare(&peers, tx.with_ops(vec![skipped(&existing)]), 1, None),
+        prepare(&peers, tx.clone(), 1, Some(Stage { owner: 1, participants })),
     );
     assert_eq!(read(peers.cell(1), &written).await.unwrap().1, 2);
     assert_eq!(read(peers.cell(1), &existing).await.unwrap().1, 1);
@@ -283,11 +283,36 @@ async fn recovery_commits_an_acknowledged_batch_with_a_skipped_operation() {
 async fn recovery_removes_an_abandoned_intent_whose_operations_were_all_skipped() {
     let peers = four_local_cohorts().await;
     let tx = batch(peers.cell(1), vec![update(&key_in(0), "2")]);
-    prepare(&peers, tx.with_ops(vec![skipped(&key_in(1))]), None).await;
+    prepare(&peers, tx.with_ops(vec![skipped(&key_in(1))]), 1, None).await;
     let replicas = peers.cell(1).monitor().replicas();
     peers
         .until("no intent is left", |_| replicas.iter().all(|it| it.1.undecided(Duration::ZERO).is_empty()))
         .await;
     drop(replicas);
+    peers.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn recovery_releases_locks_even_if_no_leadership_lasts_for_its_timeout() {
+    let mut peers = four_local_cohorts().await;
+    let (anchored, locked) = (key_in(0), key_in(1));
+    let tx = batch(peers.cell(1), vec![update(&anchored, "2")]);
+    // The timeout of a tenth attempt is much longer than each leadership period below.
+    prepare(&peers, tx.with_ops(vec![update(&locked, "2")]), 10, None).await;
+    let read_within = async |peers: &Peers, timeout: Duration| {
+        let read = peers.cell(1).read(TABLE, Bytes::from(locked.clone()), None, Instant::now() + timeout);
+        read.await.ok().map(|read| read.value)
+    };
+    let early = read_within(&peers, Duration::from_millis(500)).await;
+    assert_eq!(early, None, "the leader that prepared the attempt waits for its coordinator");
+    let mut found = None;
+    for _ in 0..5 {
+        peers.restart(1).await;
+        found = read_within(&peers, Duration::from_secs(3)).await;
+        if found.is_some() {
+            break;
+        }
+    }
+    assert_eq!(found, Some(Some(value("1"))));
     peers.stop().await;
 }

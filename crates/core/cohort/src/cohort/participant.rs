@@ -41,7 +41,8 @@ pub(crate) const LOOK: Duration = Duration::from_millis(500);
 pub struct Undecided {
     /// The transaction.
     pub intent: Arc<PreparedTx>,
-    /// The transaction's age, as seen by this replica.
+    /// The time since this leader applied the attempt, or [`Duration::MAX`] if the attempt dates
+    /// from an earlier leadership period.
     pub age: Duration,
 }
 
@@ -181,10 +182,12 @@ impl Cohort {
         let locks = shared.locks();
         let now = Instant::now();
         let aged = |(intent, since): &(Arc<PreparedTx>, Instant)| {
-            // For a transaction that began before this replica became leader, the true age is
-            // unknown, so measure from the start of the leadership period.
-            let since = (*since).max(leadership.since);
-            Undecided { intent: intent.clone(), age: now.saturating_duration_since(since) }
+            // The age of an inherited attempt is unknown, so treat it as overdue. If its age started
+            // from zero again, frequent restarts or leader changes could keep its rows locked
+            // forever. Early recovery is safe, and at worst makes the coordinator retry.
+            let is_inherited = *since <= leadership.since;
+            let age = if is_inherited { Duration::MAX } else { now.saturating_duration_since(*since) };
+            Undecided { intent: intent.clone(), age }
         };
         let mut found: Vec<Undecided> = locks.aged().map(aged).filter(|it| age <= it.age).collect();
         drop(locks);

@@ -35,17 +35,6 @@ pub(crate) struct Origin {
     pub(crate) number: u64,
     /// The dialled address, if this host initiated the connection and it is direct.
     pub(crate) dialled: Option<SocketAddr>,
-    /// Whether a third peer relays the connection.
-    pub(crate) is_relayed: bool,
-}
-
-impl Origin {
-    /// Chooses between duplicate connections between the same two processes. A direct connection
-    /// wins over a relayed one. Otherwise, the connection opened by the host with the larger ID
-    /// wins. If one host opened both, the older connection wins.
-    pub(crate) fn outlives(&self, other: &Origin) -> bool {
-        (self.is_relayed, other.opener, self.number) < (other.is_relayed, self.opener, other.number)
-    }
 }
 
 /// A shared handle to a connection.
@@ -109,6 +98,19 @@ pub(crate) enum End {
 }
 
 impl Conn {
+    /// Whether a third peer relays the connection.
+    pub(crate) fn is_relayed(&self) -> bool {
+        self.peer.via.is_some()
+    }
+
+    /// Chooses between duplicate connections between the same two processes. A direct connection
+    /// wins over a relayed one. Otherwise, the connection opened by the host with the larger ID
+    /// wins. If one host opened both, the older connection wins.
+    pub(crate) fn outlives(&self, other: &Conn) -> bool {
+        let (ours, theirs) = (self.origin, other.origin);
+        (self.is_relayed(), theirs.opener, ours.number) < (other.is_relayed(), ours.opener, theirs.number)
+    }
+
     #[allow(clippy::too_many_arguments)] // there is one caller
     pub(crate) fn new(
         id: u64,
@@ -202,7 +204,7 @@ impl Conn {
             end = self.read(read, handler, board) => end,
             Err(error) = self.write(write, first, board) => End::Io(error),
             end = self.keep(board) => end,
-            never = self.retry_direct(board), if self.origin.is_relayed => match never {},
+            never = self.retry_direct(board), if self.is_relayed() => match never {},
         };
         self.queues().end(&end.to_string());
         self.permits.close();

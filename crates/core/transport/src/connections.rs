@@ -431,7 +431,7 @@ impl State {
         for addr in [conn.origin.dialled, Some(advertised)].into_iter().flatten() {
             self.addrs.insert(addr, host);
             if let Some(dial) = self.dials.get_mut(&addr) {
-                dial.has_network_failure &= conn.origin.is_relayed;
+                dial.has_network_failure &= conn.is_relayed();
                 waited.push(dial.take_waiting(addr));
             }
         }
@@ -444,7 +444,7 @@ impl State {
             Peer { conns: Vec::new(), wanted: BTreeSet::new(), held: None }
         });
         match peer.current().cloned() {
-            Some(other) if other.origin.outlives(&conn.origin) => {
+            Some(other) if other.outlives(&conn) => {
                 conn.with(|queues| queues.retire());
                 // The remote end would not have opened a second connection if the first were
                 // working, so check whether the first is still alive.

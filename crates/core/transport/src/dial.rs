@@ -315,7 +315,7 @@ impl Connections {
         let refused = match timeout(timeouts.handshake, handshake).await {
             Ok(Ok(mut greeted)) => {
                 let opener = self.options.identity.host;
-                let origin = Origin { opener, number, dialled: Some(to), is_relayed: false };
+                let origin = Origin { opener, number, dialled: Some(to) };
                 let failures = self.state().failures(to);
                 let conn = greeted.conn(self, origin, failures);
                 match self.register(&conn) {

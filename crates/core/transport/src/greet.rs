@@ -146,8 +146,7 @@ impl Greeted {
 
     /// The origin of the connection, from the listener's point of view.
     pub(crate) fn accepted(&self) -> Origin {
-        let is_relayed = self.peer.via.is_some();
-        Origin { opener: self.peer.identity.host, number: self.number, dialled: None, is_relayed }
+        Origin { opener: self.peer.identity.host, number: self.number, dialled: None }
     }
 }
 

@@ -52,9 +52,10 @@ struct Relayed {
 impl State {
     /// A random sample of the directly connected peers other than `target`.
     fn relay_candidates(&mut self, target: HostId) -> Vec<(HostId, SocketAddr)> {
-        let direct = self.peers.iter().filter(|(host, peer)| {
-            **host != target && peer.current().is_some_and(|conn| conn.peer.via.is_none())
-        });
+        let direct = self
+            .peers
+            .iter()
+            .filter(|(host, peer)| **host != target && peer.current().is_some_and(|conn| !conn.is_relayed()));
         let mut all: Vec<_> = direct.filter_map(|(host, _)| Some((*host, *self.book.get(host)?))).collect();
         let mut sample = Vec::new();
         while sample.len() < CANDIDATES_MAX && !all.is_empty() {
@@ -149,7 +150,7 @@ impl Connections {
     ) -> Result<Relayed, String> {
         let io = self.options.network.connect(relay_addr).await.map_err(|error| error.to_string())?;
         let number = self.next_id();
-        let origin = Origin { opener: self.options.identity.host, number, dialled: None, is_relayed: true };
+        let origin = Origin { opener: self.options.identity.host, number, dialled: None };
         let outer = greet::connect(self, io, number, Some(relay), Route::TunnelTo(host)).await;
         let outer = outer.map_err(|refused| refused.text)?;
         let (tunnel, Greeted { mut io, first, .. }) = (outer.conn(self, origin, 0), outer);

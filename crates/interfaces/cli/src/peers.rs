@@ -75,8 +75,8 @@ pub async fn drain(args: DrainArgs) -> Result<Exit, CliError> {
                        or end the drain with `skein rejoin`",
             ));
         }
-        let down = PeerLabels::new(&status.peers).list(&risk.down);
-        let relayed = PeerLabels::new(&status.peers).list(&risk.relayed);
+        let labels = PeerLabels::new(&status.peers);
+        let (down, relayed) = (labels.list(&risk.down), labels.list(&risk.relayed));
         if !looks_safe && args.within.0 <= began.elapsed() {
             if !risk.relayed.is_empty() {
                 return Err(CliError::new(Exit::Failed, "stopping this peer could cause a loss of quorum")
@@ -112,12 +112,16 @@ pub async fn drain(args: DrainArgs) -> Result<Exit, CliError> {
                        run this command again to continue waiting",
             ));
         }
-        let text = match risk.down.is_empty() {
-            _ if !risk.relayed.is_empty() => format!("waiting for direct connections to {relayed}"),
-            true if looks_safe => "checking that the other voters respond".to_owned(),
-            true if risk.changing => "waiting for a change of voters or leaders".to_owned(),
-            true => held.describe(),
-            false => format!("waiting for {down} to return, because this peer is needed for a quorum"),
+        let text = if looks_safe {
+            "checking that the other voters respond".to_owned()
+        } else if !risk.relayed.is_empty() {
+            format!("waiting for direct connections to {relayed}")
+        } else if !risk.down.is_empty() {
+            format!("waiting for {down} to return, because this peer is needed for a quorum")
+        } else if risk.changing {
+            "waiting for a change of voters or leaders".to_owned()
+        } else {
+            held.describe()
         };
         if progress::update(&spinner, &text) {
             output::out(&text);

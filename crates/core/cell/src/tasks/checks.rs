@@ -163,12 +163,13 @@ fn faults(look: &HealthInputs) -> Faults {
         let hosts = &(hosts - &excluded);
         let down: BTreeSet<HostId> =
             hosts.iter().copied().filter(|host| look.unreachable.contains_key(host)).collect();
+        let reaches_majority = decide(hosts, &(hosts - &down));
         let led = match look.replicas.get(group) {
             Some(led) if hosts.contains(me) => *led,
             // Assume that a moving cohort has a leader, because only its own replicas know who the
             // voters are.
             _ if state.position(*group).is_some_and(|at| !state.atlas.cohorts[at].is_settled()) => true,
-            _ => decide(hosts, &hosts.difference(&down).copied().collect()),
+            _ => reaches_majority,
         };
         if !led {
             let lost = match *group {
@@ -179,7 +180,7 @@ fn faults(look: &HealthInputs) -> Faults {
                 true => "next: if this lasts, see the other alerts for stopped replicas or broken links"
                     .to_owned(),
                 // The other replicas may well have a leader, so do not suggest a forced recovery.
-                false if decide(hosts, &(hosts - &down)) => format!(
+                false if reaches_majority => format!(
                     "this peer reaches a majority of its hosts, but not {}; next: run `skein status` on \
                      another peer, and see the other alerts for replicas that have stopped",
                     listed(&down)

@@ -5,9 +5,9 @@ use bytes::Bytes;
 use futures_util::TryStreamExt;
 use futures_util::future::BoxFuture;
 use skein_model::HostId;
-use skein_transport::cert::{make_ca, make_peer};
+use skein_transport::cert::make_ca;
 use skein_transport::memory::MemoryNetwork;
-use skein_transport::{CallError, Io, Listener, Network, Options, Revocation, Secret, Tls};
+use skein_transport::{CallError, Io, Listener, Network, Options, Revocation, Secret};
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -143,11 +143,7 @@ async fn a_relay_carries_all_traffic_with_each_kind_of_authentication() {
     })
     .await;
     let ca = make_ca().unwrap();
-    carries_all_traffic(|options| {
-        let peer = make_peer(&ca, options.identity.host, &[]).unwrap();
-        options.tls = Some(Tls::from_pem(&ca.certificate, &peer.certificate, &peer.key).unwrap());
-    })
-    .await;
+    carries_all_traffic(|options| options.tls = Some(tls(&ca, &ca, options.identity.host.0))).await;
 }
 
 #[tokio::test(start_paused = true)]

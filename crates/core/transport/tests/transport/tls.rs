@@ -19,11 +19,6 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
-fn tls(ca: &Pem, trusted: &Pem, host: u64) -> Tls {
-    let peer = make_peer(ca, HostId(host), &[]).unwrap();
-    Tls::from_pem(&trusted.certificate, &peer.certificate, &peer.key).unwrap()
-}
-
 fn with(mut options: Options, tls: Tls) -> Options {
     options.tls = Some(tls);
     options

@@ -7,8 +7,8 @@ use futures_util::{StreamExt, stream};
 use skein_model::{CellId, HostId, StoreId};
 use skein_transport::memory::MemoryNetwork;
 use skein_transport::{
-    CallError, Chunks, ClockReading, Failure, Handler, Identity, Mark, Options, PeerInfo, Revocation,
-    Transport, Unreachable,
+    CallError, Chunks, ClockReading, Failure, Handler, Identity, Mark, Options, PeerInfo, Revocation, Tls,
+    Transport, Unreachable, cert,
 };
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -280,4 +280,10 @@ pub async fn until(what: &str, mut so: impl FnMut() -> bool) {
         }
     });
     assert!(waited.await.is_ok(), "it never came to {what}");
+}
+
+/// The TLS settings of a host whose certificate `ca` issued, and which trusts `trusted`.
+pub fn tls(ca: &cert::Pem, trusted: &cert::Pem, host: u64) -> Tls {
+    let peer = cert::make_peer(ca, HostId(host), &[]).unwrap();
+    Tls::from_pem(&trusted.certificate, &peer.certificate, &peer.key).unwrap()
 }

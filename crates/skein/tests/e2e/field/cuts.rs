@@ -106,7 +106,13 @@ fn a_partitioned_follower_serves_through_a_relay_but_is_not_relied_on() {
     let refused =
         ask(&observer.admin, "POST", &format!("/admin/forget?host={}&revoke=true", host(1)), &[], b"");
     assert_eq!(refused.status, 409, "{}", refused.text());
-    // The observer still reaches all voters, and becomes the relay.
+    // The observer still reaches all voters, and becomes the relay. Until then, the follower knows
+    // no leader, but the observer does and must not repeat the follower's alert.
+    within(|| {
+        let problems = observer.status()["problems"].to_string();
+        assert!(!problems.contains("no-majority"), "{problems}");
+        problems.contains("peer-relayed").then_some(())
+    });
     follower.raises("peer-relayed");
     within(|| acknowledges(&follower, "during").then_some(()));
     let status = within(|| {

@@ -6,6 +6,8 @@
 //! until its data is rebuilt, which may take an hour. Until then, the lost directory still counts
 //! as a voter. Only the cohort's leader knows which directories are voters, and which respond.
 //!
+//! The check also protects a running host that is the only possible relay between two other peers.
+//!
 //! Unlike `skein drain`, this check ignores target hosts of a move that do not vote yet. A leader
 //! promotes them only once they have caught up and a majority of them responds. Counting them
 //! would prevent the replacement of two target hosts that have failed together.
@@ -40,6 +42,8 @@ enum Needed {
     Partitioned(RaftGroupId),
     /// The group's configuration is joint or uncommitted, so it may still need its old voters.
     Changing(RaftGroupId),
+    /// These two peers can reach each other only through the host.
+    OnlyRelay([HostId; 2]),
 }
 
 impl PeerState {
@@ -89,6 +93,10 @@ impl PeerState {
                      the network first",
                     state.group_name(group)
                 ),
+                Some(Needed::OnlyRelay([a, b])) => format!(
+                    "hosts {a} and {b} can reach each other only through this host: repair the network \
+                     between them, or add a peer that reaches both"
+                ),
                 Some(Needed::Filling(group, lost)) => format!(
                     "{} would have no majority, because the data of {} was lost and has not been rebuilt \
                      yet: start or replace the missing hosts, and wait until `skein status` shows no lag",
@@ -113,6 +121,22 @@ fn needed(state: &CatalogState, host: HostId, reports: &Reports) -> Option<Neede
     if !state.members.contains_key(&host) {
         return None;
     }
+    needed_for_quorum(state, host, reports).or_else(|| needed_as_relay(state, host, reports))
+}
+
+/// Any peer may have to forward a request to any other, even if they share no cohort.
+fn needed_as_relay(state: &CatalogState, host: HostId, reports: &Reports) -> Option<Needed> {
+    let depends_on_host = |ends: &&[HostId; 2]| {
+        let reaches_both = |relay: &&HostId| {
+            !reports.unresponsive.contains(relay)
+                && ends.iter().all(|end| end != *relay && !reports.is_cut(**relay, *end))
+        };
+        state.members.keys().filter(reaches_both).eq([&host])
+    };
+    reports.relayed_links.iter().find(depends_on_host).copied().map(Needed::OnlyRelay)
+}
+
+fn needed_for_quorum(state: &CatalogState, host: HostId, reports: &Reports) -> Option<Needed> {
     // Skip single-host cohorts, because the catalog itself refuses to forget such a cohort's only
     // host.
     let shared = state.known_groups().filter(|it| it.begun && it.hosts.contains(&host) && 1 < it.hosts.len());
@@ -140,8 +164,8 @@ fn needed(state: &CatalogState, host: HostId, reports: &Reports) -> Option<Neede
             }
         }
         let quorum = voters().count() / 2 + 1;
-        let is_cut = |a, b| reports.broken_links.iter().any(|it| *it == [a, b] || *it == [b, a]);
-        let could_lead = |a: &HostId| quorum <= responding.iter().filter(|b| !is_cut(*a, **b)).count();
+        let could_lead =
+            |a: &HostId| quorum <= responding.iter().filter(|b| !reports.is_cut(*a, **b)).count();
         let lacks_quorum = responding.len() < quorum;
         match silent {
             _ if !lacks_quorum && !responding.iter().any(could_lead) => Some(Needed::Partitioned(group)),
@@ -225,6 +249,25 @@ mod tests {
         assert_eq!(needed(&state, HostId(4), &reports), None);
         reports.unresponsive.insert(HostId(3));
         assert_eq!(needed(&state, HostId(4), &reports), Some(Needed::Partitioned(group)));
+    }
+
+    #[test]
+    fn a_host_is_needed_while_it_is_the_only_relay_between_two_cohorts() {
+        let mut state = state_of(&[&[1], &[2]]);
+        let (ends, relay) = ([HostId(1), HostId(2)], HostId(3));
+        state.members = [1, 2, 3].map(|host| (HostId(host), StoreId(100 + host))).into();
+        let mut reports = leaders([]);
+        reports.broken_links.push(ends);
+        assert_eq!(needed(&state, relay, &reports), None, "host 2 may simply be down");
+        reports.relayed_links.push(ends);
+        assert_eq!(needed(&state, relay, &reports), Some(Needed::OnlyRelay(ends)));
+        state.members.insert(HostId(4), StoreId(104));
+        assert_eq!(needed(&state, relay, &reports), None, "host 4 can take over");
+        reports.unresponsive.insert(HostId(4));
+        assert_eq!(needed(&state, relay, &reports), Some(Needed::OnlyRelay(ends)));
+        reports.unresponsive.clear();
+        reports.broken_links.push([HostId(4), ends[0]]);
+        assert_eq!(needed(&state, relay, &reports), Some(Needed::OnlyRelay(ends)));
     }
 
     #[test]

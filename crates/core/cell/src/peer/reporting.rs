@@ -147,6 +147,7 @@ impl PeerState {
                     && let Ok(down) = alert.subject.parse()
                 {
                     all.broken_links.push([host, down]);
+                    all.relayed_links.extend((alert.kind == AlertKind::PeerRelayed).then_some([host, down]));
                 }
                 all.alerts.insert((alert.kind, alert.subject), (host, alert.detail));
             }

@@ -32,6 +32,15 @@ pub(crate) struct Reports {
     pub(crate) unresponsive: BTreeSet<HostId>,
     /// Pairs of hosts, of which the first has reported that it cannot reach the second directly.
     pub(crate) broken_links: Vec<[HostId; 2]>,
+    /// The broken links that a third peer is relaying.
+    pub(crate) relayed_links: Vec<[HostId; 2]>,
+}
+
+impl Reports {
+    /// Whether either host has reported that it cannot reach the other directly.
+    pub(crate) fn is_cut(&self, a: HostId, b: HostId) -> bool {
+        self.broken_links.iter().any(|it| *it == [a, b] || *it == [b, a])
+    }
 }
 
 impl LedStatus {

@@ -182,9 +182,9 @@ impl Cohort {
         let locks = shared.locks();
         let now = Instant::now();
         let aged = |(intent, since): &(Arc<PreparedTx>, Instant)| {
-            // The age of an inherited attempt is unknown, so treat it as overdue. If its age started
-            // from zero again, frequent restarts or leader changes could keep its rows locked
-            // forever. Early recovery is safe, and at worst makes the coordinator retry.
+            // The age of an inherited attempt is unknown, so treat it as overdue. If its age
+            // started from zero again, frequent restarts or leader changes could keep its rows
+            // locked forever. Early recovery is safe, and at worst makes the coordinator retry.
             let is_inherited = *since <= leadership.since;
             let age = if is_inherited { Duration::MAX } else { now.saturating_duration_since(*since) };
             Undecided { intent: intent.clone(), age }

@@ -444,7 +444,7 @@ impl State {
             Peer { conns: Vec::new(), wanted: BTreeSet::new(), held: None }
         });
         match peer.current().cloned() {
-            Some(other) if other.outlives(&conn) => {
+            Some(other) if other.outlives(conn) => {
                 conn.with(|queues| queues.retire());
                 // The remote end would not have opened a second connection if the first were
                 // working, so check whether the first is still alive.

@@ -197,7 +197,7 @@ fn torture(cohorts: usize, default_seed: u64, binary: &str, rounds: &[Round]) {
     let load =
         Load { value_bytes_max: 2000, of_a_cell: true, several_cohorts: 1 < cohorts, ..Load::default() };
     load.may_remove.store(true, Ordering::SeqCst);
-    let mut ledger = Ledger { times_may_meet: 1 < cohorts, ..Ledger::default() };
+    let mut ledger = Ledger { times_may_meet: 1 < cohorts, requests_may_be_late: true, ..Ledger::default() };
     for (round, planned) in rounds.iter().enumerate() {
         let (peer, fault) = planned.unwrap_or_else(|| {
             let peer = rng.below(PEERS as u64) as usize;

@@ -152,9 +152,16 @@ fn work_until_killed(
 /// response.
 pub fn settle(server: &Server, ledger: &mut Ledger, rng: &mut Rng) {
     let mut connection = Connection::open(&server.http);
-    let before = history::versions(&mut connection, &TABLES).unwrap();
-    Ledger::check_latest(&before, &history::latest(&mut connection, &TABLES).unwrap());
-    ledger.check(&before);
+    // A late request may take effect between the scans. The ledger rejects any other difference.
+    let (before, latest) = within(|| {
+        let before = history::versions(&mut connection, &TABLES).unwrap();
+        let latest = history::latest(&mut connection, &TABLES).unwrap();
+        ledger.check(&before);
+        let has_changed = latest != history::newest(&before)
+            && history::versions(&mut connection, &TABLES).unwrap() != before;
+        (!has_changed).then_some((before, latest))
+    });
+    Ledger::check_latest(&before, &latest);
     for _ in 0..50 {
         let (row, versions) = before.iter().nth(rng.below(before.len() as u64) as usize).unwrap();
         let time = *versions.keys().nth(rng.below(versions.len() as u64) as usize).unwrap();

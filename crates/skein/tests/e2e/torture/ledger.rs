@@ -38,6 +38,9 @@ pub enum WriteCertainty {
     /// Not written, because the disk was full or the server was about to stop. The same ID may be
     /// tried again.
     Undecided,
+    /// The outcome was unknown, and the write has not appeared so far. It has no transaction ID, so
+    /// nothing prevents it from taking effect later.
+    Missing,
 }
 
 /// A transaction that was sent.
@@ -78,6 +81,9 @@ pub struct Ledger {
     /// Whether transactions may have equal timestamps, because several cohorts issue them
     /// independently.
     pub times_may_meet: bool,
+    /// Whether a request can outlive its client. TCP retransmits the data of a closed connection, so
+    /// a server may receive a request seconds after a partition has healed.
+    pub requests_may_be_late: bool,
 }
 
 /// The number of the attempt that wrote this value.
@@ -114,12 +120,21 @@ pub fn value_of(number: u64, row: &Row, bytes: usize) -> String {
     format!("{{\"n\":{number},\"row\":\"{}/{}\",\"pad\":\"{pad}\"}}", row.0, row.1)
 }
 
+/// The read of `row` that the scan of its table implies. The scan's timestamp was at least that of
+/// the newest version that it returned.
+fn scanned(history: &History, row: &Row) -> Seen {
+    let table = history.iter().filter(|((table, _), _)| *table == row.0);
+    let at = table.filter_map(|(_, versions)| versions.keys().next_back()).max().copied().unwrap_or(0);
+    Seen { row: row.clone(), at, time: version_at(history, row, at).0 }
+}
+
 impl Ledger {
     /// Compares the complete contents of a server with all responses so far.
     ///
     /// An attempt with an unknown outcome is marked as committed if its values exist. If its values
     /// are missing and it has no transaction ID, it is marked as permanently failed (`Dead`), and
-    /// the values must never appear later.
+    /// the values must never appear later. If requests may be late, it is marked as `Missing`
+    /// instead, and the values may appear only with a timestamp later than this scan.
     pub fn check(&mut self, history: &History) {
         let mut found: BTreeMap<u64, u64> = BTreeMap::new();
         for (row, versions) in history {
@@ -140,11 +155,17 @@ impl Ledger {
                 (WriteCertainty::Dead | WriteCertainty::Undecided, Some(time)) => {
                     panic!("at {time} stands what was not written: {attempt:?}")
                 }
-                (WriteCertainty::Unknown, Some(time)) => attempt.fate = WriteCertainty::Committed(time),
-                (WriteCertainty::Unknown, None) if attempt.id.is_none() => {
+                (WriteCertainty::Unknown | WriteCertainty::Missing, Some(time)) => {
+                    attempt.fate = WriteCertainty::Committed(time)
+                }
+                (WriteCertainty::Unknown, None) if attempt.id.is_some() => {}
+                (WriteCertainty::Unknown, None) if !self.requests_may_be_late => {
                     attempt.fate = WriteCertainty::Dead
                 }
-                (WriteCertainty::Unknown, None) => {}
+                (WriteCertainty::Unknown | WriteCertainty::Missing, None) => {
+                    attempt.fate = WriteCertainty::Missing;
+                    self.seen.extend(attempt.changes.iter().map(|change| scanned(history, &change.row)));
+                }
                 (WriteCertainty::Committed(said), _) => {
                     assert!(time.is_none_or(|t| t == said), "found at {time:?}: {attempt:?}");
                 }
@@ -174,7 +195,7 @@ impl Ledger {
                     assert!(alone, "transactions at one time: {attempt:?} and {others:?}");
                     others.push(attempt);
                 }
-                WriteCertainty::Dead | WriteCertainty::Undecided => {}
+                WriteCertainty::Dead | WriteCertainty::Undecided | WriteCertainty::Missing => {}
                 WriteCertainty::Unknown => panic!("unsettled: {attempt:?}"),
             }
         }
@@ -197,14 +218,14 @@ impl Ledger {
         }
     }
 
-    /// Returns the number of attempts that committed, that failed permanently, and whose outcome is
+    /// Returns the number of attempts that committed, that were not written, and whose outcome is
     /// unknown.
     pub fn counts(&self) -> (usize, usize, usize) {
         let count =
             |wanted: fn(&WriteCertainty) -> bool| self.attempts.values().filter(|a| wanted(&a.fate)).count();
         (
             count(|fate| matches!(fate, WriteCertainty::Committed(_))),
-            count(|fate| matches!(fate, WriteCertainty::Dead | WriteCertainty::Undecided)),
+            count(|fate| !matches!(fate, WriteCertainty::Committed(_) | WriteCertainty::Unknown)),
             count(|fate| matches!(fate, WriteCertainty::Unknown)),
         )
     }
@@ -226,9 +247,7 @@ mod tests {
             (rows[0].clone(), Versions::from([(7, Some(value))])),
             (rows[1].clone(), Versions::from([(7, None)])),
         ]);
-        let ledger =
-            Ledger { attempts: BTreeMap::from([(1, attempt)]), seen: Vec::new(), times_may_meet: false };
-        (ledger, history)
+        (Ledger { attempts: BTreeMap::from([(1, attempt)]), ..Ledger::default() }, history)
     }
 
     fn refuses(fate: WriteCertainty, spoil: impl FnOnce(&mut Ledger, &mut History)) {
@@ -250,6 +269,33 @@ mod tests {
         let (mut unknown, history) = self::ledger(WriteCertainty::Unknown);
         unknown.check(&history);
         assert_eq!(unknown.counts(), (1, 0, 0));
+    }
+
+    /// Checks a scan that lacks the write at 7, and that has another version at `scanned_at`.
+    fn miss_the_write(ledger: &mut Ledger, history: &mut History, scanned_at: u64) {
+        let row: Row = ("0x1", "z".into());
+        let changes = vec![Change { row: row.clone(), value: None }];
+        let fate = WriteCertainty::Committed(scanned_at);
+        ledger.attempts.insert(2, Attempt { number: 2, changes, fate, ..ledger.attempts[&1].clone() });
+        let earlier = History::from([(row, Versions::from([(scanned_at, None)]))]);
+        ledger.check(&earlier);
+        ledger.check_settled(&earlier);
+        history.extend(earlier);
+    }
+
+    #[test]
+    fn a_late_request_may_take_effect_only_after_the_scan_that_missed_it() {
+        let (mut ledger, mut history) = ledger(WriteCertainty::Unknown);
+        ledger.requests_may_be_late = true;
+        miss_the_write(&mut ledger, &mut history, 6);
+        ledger.check(&history);
+        assert_eq!(ledger.counts(), (2, 0, 0));
+        refuses(WriteCertainty::Unknown, |ledger, history| {
+            ledger.requests_may_be_late = true;
+            miss_the_write(ledger, history, 8);
+        });
+        // No request outlives a single server that was killed.
+        refuses(WriteCertainty::Unknown, |ledger, history| miss_the_write(ledger, history, 6));
     }
 
     #[test]

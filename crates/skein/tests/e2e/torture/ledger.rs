@@ -81,8 +81,8 @@ pub struct Ledger {
     /// Whether transactions may have equal timestamps, because several cohorts issue them
     /// independently.
     pub times_may_meet: bool,
-    /// Whether a request can outlive its client. TCP retransmits the data of a closed connection, so
-    /// a server may receive a request seconds after a partition has healed.
+    /// Whether a request can outlive its client. TCP retransmits the data of a closed connection,
+    /// so a server may receive a request seconds after a partition has healed.
     pub requests_may_be_late: bool,
 }
 

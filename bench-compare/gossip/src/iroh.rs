@@ -107,7 +107,7 @@ pub struct Iroh<N> {
 impl<N: Name> Iroh<N> {
     fn start(&mut self, io: &mut Io<'_, Self>) {
         let info = AddrInfo { relay_url: None, direct_addresses: BTreeSet::from([addr(io.me)]) };
-        let data = postcard::to_allocvec(&info).expect("an address can be encoded");
+        let data = postcard::to_vec(&info).expect("an address can be encoded");
         let rng = Xoshiro256PlusPlus::from_rng(&mut *io.rng);
         let config = io.shared.config.clone();
         self.state = Some(State::new(N::of(io.me.0), PeerData::new(data), config, rng));
@@ -238,8 +238,10 @@ const KIND_PAYLOAD: u8 = 0x10;
 
 impl Flavor for Encoded {
     type Output = Self;
+    type PushError = !;
+    type FinalizeError = !;
 
-    fn try_push(&mut self, byte: u8) -> postcard::Result<()> {
+    fn try_push(&mut self, byte: u8) -> Result<(), !> {
         if (TOPIC.len()..TOPIC.len() + 2).contains(&self.length) {
             self.kind = self.kind << 4 | byte & 0xF;
         }
@@ -248,7 +250,7 @@ impl Flavor for Encoded {
         Ok(())
     }
 
-    fn finalize(self) -> postcard::Result<Self> {
+    fn finalize(self) -> Result<Self, !> {
         Ok(self)
     }
 }
@@ -263,7 +265,7 @@ fn addr(node: Node) -> SocketAddr {
 /// only by serialising it.
 fn hops(scope: DeliveryScope) -> u8 {
     let DeliveryScope::Swarm(round) = scope else { return 0 };
-    let round: Option<u16> = postcard::to_allocvec(&round).ok().and_then(|it| postcard::from_bytes(&it).ok());
+    let round: Option<u16> = postcard::to_vec(&round).ok().and_then(|it| postcard::from_bytes(&it).ok());
     round.map_or(0, |round| round.try_into().unwrap_or(u8::MAX))
 }
 

@@ -11,7 +11,7 @@ use crate::state::BootstrapId;
 use serde::{Deserialize, Serialize};
 use skein_model::access::{AccessRefusal, NewToken, TokenId};
 use skein_model::limits::{ATLAS_BYTES_MAX, CONTENT_TYPE_BYTES_MAX, SCHEMA_BYTES_MAX};
-use skein_model::{CellVersion, Cohort, HostId, PeerKey, RaftGroupId, StoreId, TxClock, Value};
+use skein_model::{CellVersion, Cohort, HostId, PeerKey, RaftGroupId, StoreId, TxClock, Value, binary};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The log entry format version that this build reads and writes.
@@ -565,7 +565,7 @@ impl Request {
     pub fn encode(&self) -> Result<Vec<u8>, Refusal> {
         // Encoding cannot fail: the output is in memory, and postcard can compute the length of
         // every type used here.
-        let bytes = postcard::to_extend(self, vec![REQUEST_VERSION]).unwrap_or_default();
+        let bytes = binary::encode_tagged(REQUEST_VERSION, self);
         match bytes.len() {
             1..=REQUEST_BYTES_MAX => Ok(bytes),
             bytes => Err(Refusal::TooLarge { bytes }),
@@ -576,11 +576,7 @@ impl Request {
     pub fn decode(bytes: &[u8]) -> Result<Request, RequestFault> {
         match bytes.split_first() {
             None => Err(RequestFault::Malformed("the entry is empty".into())),
-            Some((&REQUEST_VERSION, body)) => match postcard::take_from_bytes(body) {
-                Ok((request, [])) => Ok(request),
-                Ok((_, rest)) => Err(RequestFault::Malformed(format!("{} trailing bytes", rest.len()))),
-                Err(error) => Err(RequestFault::Malformed(error.to_string())),
-            },
+            Some((&REQUEST_VERSION, body)) => binary::decode(body).map_err(RequestFault::Malformed),
             Some((&found, _)) => Err(RequestFault::OtherVersion { found }),
         }
     }

@@ -11,6 +11,7 @@ use crate::command::Bootstrap;
 use crate::content::Content;
 use serde::{Deserialize, Serialize};
 use skein_model::CellVersion;
+use skein_model::binary;
 use skein_model::version::next;
 use skein_storage::disk::Disk;
 use skein_storage::small_file::{self, Kind};
@@ -111,16 +112,14 @@ pub(crate) fn remove_intent(disk: &dyn Disk) -> Result<(), FileError> {
 
 pub(crate) fn encode<T: Serialize>(value: &T) -> Vec<u8> {
     // Encoding cannot fail, because postcard can compute the length of every type used here.
-    postcard::to_stdvec(value).unwrap_or_default()
+    postcard::to_vec(value).unwrap_or_default()
 }
 
 fn decode<T: for<'a> Deserialize<'a>>(body: &[u8], file: &str) -> Result<T, FileError> {
-    let damaged = |detail: String| FileError::Damaged { file: file.to_owned(), detail };
-    match postcard::take_from_bytes(body) {
-        Ok((value, [])) => Ok(value),
-        Ok((_, rest)) => Err(damaged(format!("{} trailing bytes after the content", rest.len()))),
-        Err(error) => Err(damaged(format!("invalid content: {error}"))),
-    }
+    binary::decode(body).map_err(|why| FileError::Damaged {
+        file: file.to_owned(),
+        detail: format!("invalid content: {why}"),
+    })
 }
 
 /// Builds a complete file with the given body, for decoder tests.

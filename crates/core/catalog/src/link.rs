@@ -13,7 +13,7 @@ use crate::supervisor::Report;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use serde::{Deserialize, Serialize};
-use skein_model::{CellVersion, Cohort, HostId, StoreId};
+use skein_model::{CellVersion, Cohort, HostId, StoreId, binary};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -194,7 +194,7 @@ pub(crate) struct Malformed(String);
 /// Encodes a [`CatalogCall`] or a [`CatalogReply`].
 pub(crate) fn encode<T: Serialize>(message: &T) -> Bytes {
     // Encoding cannot fail, because postcard can compute the length of every type used here.
-    postcard::to_extend(message, vec![VERSION]).unwrap_or_default().into()
+    binary::encode_tagged(VERSION, message).into()
 }
 
 /// Decodes the output of [`encode`]. Returns an error for malformed input.
@@ -203,11 +203,7 @@ pub(crate) fn decode<T: for<'a> Deserialize<'a>>(bytes: &[u8]) -> Result<T, Malf
         return Err(Malformed(format!("its length is {} bytes", bytes.len())));
     }
     match bytes.split_first() {
-        Some((&VERSION, body)) => match postcard::take_from_bytes(body) {
-            Ok((message, [])) => Ok(message),
-            Ok((_, rest)) => Err(Malformed(format!("{} trailing bytes", rest.len()))),
-            Err(error) => Err(Malformed(error.to_string())),
-        },
+        Some((&VERSION, body)) => binary::decode(body).map_err(Malformed),
         Some((version, _)) => {
             Err(Malformed(format!("version {version}; this release supports version {VERSION}")))
         }

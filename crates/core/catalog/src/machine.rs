@@ -6,7 +6,7 @@ use crate::content::Content;
 use crate::file::{self, FILE_BYTES_MAX, FileError, REPLICA, Saved};
 use crate::state::CatalogState;
 use bytes::{Bytes, BytesMut};
-use skein_model::{CellVersion, locked};
+use skein_model::{CellVersion, binary, locked};
 use skein_raft::{Chunk, CommittedEntry, Machine, MachineError, Staging, View};
 use skein_storage::disk::Disk;
 use std::collections::VecDeque;
@@ -212,8 +212,9 @@ impl Machine for CatalogMachine {
         if let Ok((_, _, version)) = postcard::from_bytes::<(Option<&[u8]>, u64, _)>(&staged.bytes) {
             self.check_version(version)?;
         }
-        let mut saved: Saved = postcard::from_bytes(&staged.bytes)
-            .map_err(|error| MachineError::Refused(format!("catalog snapshot: {error}")))?;
+        let mut saved: Saved = postcard::from_bytes(&staged.bytes).map_err(|error| {
+            MachineError::Refused(format!("catalog snapshot: {}", binary::describe(&error)))
+        })?;
         let sound = saved.content.state.check();
         sound.map_err(|fault| MachineError::Refused(format!("catalog snapshot: {fault}")))?;
         saved.place = Some(place);

@@ -33,7 +33,7 @@ impl BulkDeletion {
     /// The operation that records the deletion.
     pub fn record(&self, table: TableId) -> RowOp {
         // Encoding into a vector cannot fail.
-        let bytes = postcard::to_extend(self, Vec::new()).unwrap_or_default().into();
+        let bytes = postcard::to_vec(self).unwrap_or_default().into();
         let value = Value { content_type: ContentType::binary(), bytes };
         RowOp::new(BULK_DELETIONS, BulkDeletion::key(table), WriteOp::Update(value))
     }

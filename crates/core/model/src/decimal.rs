@@ -18,7 +18,7 @@ impl Decimal {
     /// Parses a valid JSON value with no surrounding whitespace. Returns `None` if it is not a
     /// number.
     pub(crate) fn parse(json: &str) -> Option<Decimal> {
-        let unsigned = json.strip_prefix('-').unwrap_or(json);
+        let unsigned = json.trim_prefix('-');
         if !unsigned.starts_with(|first: char| first.is_ascii_digit()) {
             return None;
         }

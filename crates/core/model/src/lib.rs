@@ -16,6 +16,7 @@ pub mod anchor;
 pub mod apps;
 pub mod atlas;
 mod backoff;
+pub mod binary;
 pub mod budget;
 mod bulk_deletions;
 pub mod clock;

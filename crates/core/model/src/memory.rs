@@ -296,7 +296,7 @@ impl Drop for Permit {
 /// Adds to a count, unless the result would exceed the limit.
 fn add_within(count: &AtomicUsize, more: usize, limit: usize) -> bool {
     let sum = |count: usize| count.checked_add(more).filter(|sum| *sum <= limit);
-    count.fetch_update(Ordering::Relaxed, Ordering::Relaxed, sum).is_ok()
+    count.try_update(Ordering::Relaxed, Ordering::Relaxed, sum).is_ok()
 }
 
 /// Attaches `guard` to `bytes`. The guard lives until the last reference to the bytes is dropped.

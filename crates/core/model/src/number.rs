@@ -21,7 +21,7 @@ pub enum NumberError {
 ///
 /// A leading `+` is accepted, a leading `-` is not. `0` is zero; `09` is an error.
 pub fn parse_u64(text: &str) -> Result<u64, NumberError> {
-    let text = text.strip_prefix('+').unwrap_or(text);
+    let text = text.trim_prefix('+');
     let (digits, radix) = if let Some(hex) =
         text.strip_prefix("0x").or_else(|| text.strip_prefix("0X")).or_else(|| text.strip_prefix('#'))
     {

@@ -15,12 +15,12 @@ pub fn row_hash(table: TableId, key: &[u8]) -> u32 {
     h = mix(h, table as u32);
     h = mix(h, (table >> 32) as u32);
     h = mix(h, key.len() as u32);
-    let mut words = key.chunks_exact(4);
-    for word in &mut words {
-        h = mix(h, u32::from_le_bytes([word[0], word[1], word[2], word[3]]));
+    let (words, rest) = key.as_chunks();
+    for word in words {
+        h = mix(h, u32::from_le_bytes(*word));
     }
     let mut tail = 0u32;
-    for (i, byte) in words.remainder().iter().enumerate() {
+    for (i, byte) in rest.iter().enumerate() {
         tail |= u32::from(*byte) << (8 * i);
     }
     h ^= scramble(tail);

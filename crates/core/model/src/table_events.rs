@@ -50,7 +50,7 @@ impl TableConfig {
         // Writing to memory cannot fail.
         Value {
             content_type: ContentType::binary(),
-            bytes: postcard::to_stdvec(self).unwrap_or_default().into(),
+            bytes: postcard::to_vec(self).unwrap_or_default().into(),
         }
     }
 }

@@ -423,7 +423,7 @@ impl FromStr for TxId {
         let mut bytes = Vec::with_capacity(digits.len().div_ceil(2));
         let (first, rest) = digits.split_at(digits.len() % 2);
         bytes.extend(first.iter().map(|b| nibble(*b)));
-        bytes.extend(rest.chunks_exact(2).map(|pair| nibble(pair[0]) << 4 | nibble(pair[1])));
+        bytes.extend(rest.as_chunks().0.iter().map(|&[high, low]| nibble(high) << 4 | nibble(low)));
         Ok(TxId(Bytes::from(bytes)))
     }
 }
@@ -438,9 +438,8 @@ impl fmt::Display for TxId {
         const DIGITS: &[u8; 16] = b"0123456789abcdef";
         let mut text = [0u8; 64];
         for bytes in self.0.chunks(text.len() / 2) {
-            for (byte, pair) in bytes.iter().zip(text.chunks_exact_mut(2)) {
-                pair[0] = DIGITS[usize::from(byte >> 4)];
-                pair[1] = DIGITS[usize::from(byte & 15)];
+            for (byte, pair) in bytes.iter().zip(text.as_chunks_mut().0) {
+                *pair = [DIGITS[usize::from(byte >> 4)], DIGITS[usize::from(byte & 15)]];
             }
             f.write_str(std::str::from_utf8(&text[..bytes.len() * 2]).map_err(|_| fmt::Error)?)?;
         }

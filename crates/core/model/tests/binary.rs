@@ -11,7 +11,7 @@ use skein_model::{
 };
 
 fn round<T: serde::Serialize + serde::de::DeserializeOwned>(value: &T) -> T {
-    postcard::from_bytes(&postcard::to_stdvec(value).unwrap()).unwrap()
+    postcard::from_bytes(&postcard::to_vec(value).unwrap()).unwrap()
 }
 
 #[test]
@@ -44,7 +44,7 @@ fn a_transaction_comes_back_as_it_was_sent() {
 #[test]
 fn a_slice_that_is_none_is_refused() {
     for pair in [(0u32, 0u32), (2, 2), (0, 3)] {
-        let bytes = postcard::to_stdvec(&pair).unwrap();
+        let bytes = postcard::to_vec(&pair).unwrap();
         assert!(postcard::from_bytes::<Slice>(&bytes).is_err(), "{pair:?}");
     }
     assert_eq!(round(&Slice::new(3, 4).unwrap()), Slice::new(3, 4).unwrap());
@@ -52,9 +52,9 @@ fn a_slice_that_is_none_is_refused() {
 
 #[test]
 fn a_transaction_id_has_one_form_and_a_longest_length() {
-    let padded = postcard::to_stdvec(&Bytes::from_static(&[0, 0, 7])).unwrap();
+    let padded = postcard::to_vec(&Bytes::from_static(&[0, 0, 7])).unwrap();
     assert_eq!(postcard::from_bytes::<TxId>(&padded), Ok("7".parse().unwrap()));
-    let long = postcard::to_stdvec(&Bytes::from(vec![1; 257])).unwrap();
+    let long = postcard::to_vec(&Bytes::from(vec![1; 257])).unwrap();
     assert!(postcard::from_bytes::<TxId>(&long).is_err());
 }
 
@@ -66,4 +66,14 @@ proptest! {
             prop_assert_eq!(round(&tx), tx);
         }
     }
+}
+
+#[test]
+fn decoding_errors_describe_the_problem() {
+    use skein_model::binary::decode;
+    assert_eq!(decode::<u32>(&[1]), Ok(1));
+    assert_eq!(decode::<u32>(&[1, 2, 3]).unwrap_err(), "2 trailing bytes");
+    assert_eq!(decode::<u32>(&[0x80]).unwrap_err(), "unexpected end of data");
+    assert_eq!(decode::<Pick>(&[99]).unwrap_err(), "unknown variant or invalid value");
+    assert_eq!(decode::<bool>(&[2]).unwrap_err(), "invalid encoding (BadBool)");
 }

@@ -15,7 +15,6 @@ use rustls::pki_types::CertificateDer;
 use skein_model::HostId;
 use skein_model::locked;
 use skein_model::planted::{self, Bug};
-use std::convert::Infallible;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -212,7 +211,7 @@ impl Conn {
     }
 
     /// Keeps trying to replace a relayed connection with a direct one.
-    async fn retry_direct(&self, board: &Arc<Connections>) -> Infallible {
+    async fn retry_direct(&self, board: &Arc<Connections>) -> ! {
         loop {
             if self.takes() && !planted::is(Bug::PermanentRelay) {
                 board.dial_directly(self.peer.identity.host);
@@ -296,7 +295,7 @@ impl Conn {
         mut io: WriteHalf<Box<dyn Io>>,
         first: Bytes,
         board: &Connections,
-    ) -> io::Result<Infallible> {
+    ) -> io::Result<!> {
         let mut out = BytesMut::from(&first[..]);
         loop {
             let finished = {

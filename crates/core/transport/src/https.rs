@@ -70,7 +70,7 @@ impl Https {
         let own = chain[0].clone();
         let validity = first_to_expire(&chain)?;
         let unusable = |error: rustls::Error| TlsError::Unusable(error.to_string());
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = crate::tls::crypto_provider();
         let clients = match client_ca {
             None => WebPkiClientVerifier::no_client_auth(),
             Some(pem) => {
@@ -218,7 +218,7 @@ mod tests {
         let pem = make_peer(&ca, HostId(1), &["db1.example".to_owned()]).unwrap();
         for (client_ca, second) in [(None, Resumed), (Some(ca.certificate.as_str()), Full)] {
             let https = Https::from_pem(&pem.certificate, &pem.key, client_ca).unwrap();
-            let provider = Arc::new(rustls::crypto::ring::default_provider());
+            let provider = crate::tls::crypto_provider();
             let config = rustls::ClientConfig::builder_with_provider(provider)
                 .with_safe_default_protocol_versions()
                 .unwrap()
@@ -245,7 +245,7 @@ mod tests {
         let ca = make_ca().unwrap();
         let https = make(&ca, "db1.example");
         for (offered, chosen) in [("http/1.1 h2", "h2"), ("http/1.1", "http/1.1")] {
-            let provider = Arc::new(rustls::crypto::ring::default_provider());
+            let provider = crate::tls::crypto_provider();
             let mut config = rustls::ClientConfig::builder_with_provider(provider)
                 .with_safe_default_protocol_versions()
                 .unwrap()

@@ -7,7 +7,9 @@
 
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::verify_server_cert_signed_by_trust_anchor;
-use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature};
+use rustls::crypto::{
+    CryptoProvider, WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature,
+};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
@@ -18,6 +20,12 @@ use std::net::Ipv6Addr;
 use std::sync::{Arc, RwLock};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tokio_rustls::{TlsAcceptor, TlsConnector};
+
+/// The cryptography for all TLS connections of a server.
+#[expect(deprecated, reason = "see `ring` in docs/DECISIONS-FEATURES.md")]
+pub(crate) fn crypto_provider() -> Arc<CryptoProvider> {
+    Arc::new(rustls::crypto::ring::default_provider())
+}
 
 /// This peer's certificate and trusted CAs. Both are shared between clones and can be replaced
 /// while peers are connected.
@@ -83,7 +91,7 @@ impl Tls {
     /// Parses the CA certificates, this peer's certificate chain (leaf first) and its private key
     /// from PEM.
     pub fn from_pem(ca: &str, chain: &str, key: &str) -> Result<Tls, TlsError> {
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = crypto_provider();
         let roots = Arc::new(roots(ca)?);
         let chain = certificates("the certificate", chain)?;
         let own = chain[0].clone();

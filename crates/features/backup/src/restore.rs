@@ -85,7 +85,7 @@ impl Checkpoint {
 
     fn write(&self, options: &CellOptions) -> Result<(), RestoreError> {
         let Some(path) = Checkpoint::path(options) else { return Ok(()) };
-        Ok(skein_files::replace(&path, CHECKPOINT_KIND, &postcard::to_stdvec(self)?)?)
+        Ok(skein_files::replace(&path, CHECKPOINT_KIND, &postcard::to_vec(self)?)?)
     }
 
     /// The path of the checkpoint file, or `None` if the drives are simulated.

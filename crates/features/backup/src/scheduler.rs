@@ -46,7 +46,7 @@ impl skein_cell::Job for BackUp {
         let cell = &CellSource::new(cell.clone());
         let (target, random) = (&self.0, || cell.random_u64());
         // The same local path on two hosts refers to two different targets.
-        let host = Some(cell.host()).filter(|_| !target.is_remote());
+        let host = (!target.is_remote()).then(|| cell.host());
         let Ok(name) = cell.name() else { return Ok(Next::Idle(Duration::MAX)) };
         let Some(expected) = cell.state().backups.registered(target.address(), host).cloned() else {
             let address = target.address().to_owned();
@@ -128,7 +128,7 @@ impl Scheduler<'_> {
         // Write unconditionally when taking over a lease that is still held. A peer that has
         // offered to give up the lease keeps renewing it, which would make a conditional write
         // fail.
-        let condition = Some(read.read_time).filter(|_| !is_held);
+        let condition = (!is_held).then_some(read.read_time);
         let has_lease =
             self.cell.note(key.clone(), WriteOp::Update(codec::to_value(&status)), condition).await?
                 != Some(false);

@@ -8,7 +8,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use skein_catalog::backups::BackupSchedule;
 use skein_model::large::SavedChunk;
-use skein_model::{CellVersion, TableId, TxClock, Window};
+use skein_model::{CellVersion, TableId, TxClock, Window, binary};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -164,7 +164,7 @@ const VERSION: u8 = 4;
 /// Encodes a message between `skein` and a server.
 pub fn encode(message: &impl Serialize) -> Vec<u8> {
     // Encoding these types cannot fail.
-    postcard::to_extend(message, vec![VERSION]).unwrap_or_default()
+    binary::encode_tagged(VERSION, message)
 }
 
 /// Decodes a message produced by `encode`. Returns `None` if it is malformed or comes from another

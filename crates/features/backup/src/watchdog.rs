@@ -86,7 +86,7 @@ impl BackupStatus {
 
     fn why_late(&self, now: TxClock, is_paused: bool) -> Option<String> {
         let behind = format!("writes from the last {} s have not been backed up", self.lag(now).as_secs());
-        let behind = Some(behind).filter(|_| LATE_AFTER < self.lag(now));
+        let behind = (LATE_AFTER < self.lag(now)).then_some(behind);
         let trouble = self.backup_trouble.clone().or(self.archive_trouble.clone());
         match behind {
             Some(behind) if LEASE < Duration::from_micros(now.0.saturating_sub(self.reported)) => {

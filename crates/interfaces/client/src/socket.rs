@@ -41,9 +41,9 @@ impl Address {
     pub fn parse(text: &str) -> Option<Address> {
         let (is_tls, text) = match text.strip_prefix("https://") {
             Some(rest) => (true, rest),
-            None => (false, text.strip_prefix("http://").unwrap_or(text)),
+            None => (false, text.trim_prefix("http://")),
         };
-        let text = text.strip_suffix('/').unwrap_or(text);
+        let text = text.trim_suffix('/');
         let text = if text.starts_with(':') { format!("localhost{text}") } else { text.to_owned() };
         if ADDRESS_BYTES_MAX < text.len() || text.contains('@') {
             return None;
@@ -115,12 +115,13 @@ impl Connector {
         roots: RootCertStore,
         versions: &[&'static SupportedProtocolVersion],
     ) -> io::Result<Connector> {
-        let mut config =
-            ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
-                .with_protocol_versions(versions)
-                .map_err(io::Error::other)?
-                .with_root_certificates(roots)
-                .with_no_client_auth();
+        #[expect(deprecated, reason = "see `ring` in docs/DECISIONS-FEATURES.md")]
+        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let mut config = ClientConfig::builder_with_provider(provider)
+            .with_protocol_versions(versions)
+            .map_err(io::Error::other)?
+            .with_root_certificates(roots)
+            .with_no_client_auth();
         config.alpn_protocols = vec![b"http/1.1".to_vec()];
         Ok(Connector { tls: Some(TlsConnector::from(Arc::new(config))) })
     }

@@ -151,7 +151,7 @@ async fn handle(
         slow::note(state, ended);
     }
     response.headers_mut().insert(&X_REQUEST_ID, id);
-    let timed = Some(took).filter(|_| !route.is_some_and(|it| it.is_between_cells));
+    let timed = (!route.is_some_and(|it| it.is_between_cells)).then_some(took);
     state.requests.record(label, verb, response.status(), timed);
     response
 }

@@ -250,10 +250,10 @@ fn listen_on(addr: SocketAddr) -> io::Result<(TcpListener, SocketAddr)> {
 async fn sweep(state: Arc<State>) {
     let mut interval = tokio::time::interval(TICK);
     interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    for count in 0u32.. {
+    for count in (0..SWEEPS_PER_UPKEEP).cycle() {
         interval.tick().await;
         state.sweep_connections();
-        if count % SWEEPS_PER_UPKEEP == 0 {
+        if count == 0 {
             state.metrics.upkeep();
         }
     }

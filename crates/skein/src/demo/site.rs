@@ -23,7 +23,6 @@ use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use skein_cli::local_site::{names_this_machine, problem, with_body};
-use std::convert::Infallible;
 use std::net::Shutdown;
 use std::sync::Arc;
 use std::time::Duration;
@@ -51,7 +50,7 @@ pub(super) async fn serve(listener: TcpListener, demo: Arc<Demo>) {
         let demo = demo.clone();
         let service = service_fn(move |request| {
             let demo = demo.clone();
-            async move { Ok::<_, Infallible>(answer(demo, request).await) }
+            async move { Ok::<_, !>(answer(demo, request).await) }
         });
         let mut builder = hyper::server::conn::http1::Builder::new();
         tokio::spawn(

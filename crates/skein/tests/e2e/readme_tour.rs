@@ -75,7 +75,7 @@ fn steps(page: &str) -> Vec<Step> {
 
 /// The text of a line such as `<!-- kind: text -->`.
 fn remark<'a>(line: &'a str, kind: &str) -> Option<&'a str> {
-    line.strip_prefix("<!-- ")?.strip_prefix(kind)?.strip_prefix(": ")?.strip_suffix(" -->")
+    line.strip_prefix("<!-- ")?.strip_prefix(kind)?.strip_circumfix(": ", " -->")
 }
 
 /// Whether `text` matches `pattern`, in which `...` stands for any text.

@@ -63,7 +63,6 @@ pub fn unreachable(address: &str, error: impl Into<Box<dyn Error + Send + Sync>>
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::convert::Infallible;
 
     #[tokio::test(flavor = "current_thread")]
     async fn clients_are_dealt_out_to_the_servers_and_share_their_connections() {
@@ -73,7 +72,7 @@ mod tests {
         for number in 0..8 {
             let open = async |url: String| {
                 *opened.lock().await += 1;
-                Ok::<_, Infallible>(format!("{url}{}", opened.lock().await))
+                Ok::<_, !>(format!("{url}{}", opened.lock().await))
             };
             seen.push(shared.get(number, open).await.unwrap());
         }

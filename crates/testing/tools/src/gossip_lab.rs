@@ -35,7 +35,6 @@ use skein_cli::output;
 use skein_cli::signals::Stops;
 use skein_gossip_sim::lab::{LabError, Question, Sessions, TEXT_BYTES_MAX};
 use skein_model::locked;
-use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -127,7 +126,7 @@ async fn serve(lab: Arc<Lab>, stream: TcpStream, mut stop: watch::Receiver<()>) 
     let _ = stream.set_nodelay(true);
     let service = service_fn(move |request| {
         let lab = lab.clone();
-        async move { Ok::<_, Infallible>(answer(&lab, request).await) }
+        async move { Ok::<_, !>(answer(&lab, request).await) }
     });
     let connection = http1::Builder::new()
         .timer(TokioTimer::new())

@@ -374,7 +374,7 @@ proptest! {
             // hold.
             let _ = replica.command(command);
         }
-        let bytes = postcard::to_stdvec(&replica.content).unwrap();
+        let bytes = postcard::to_vec(&replica.content).unwrap();
         let back: Content = postcard::from_bytes(&bytes).unwrap();
         prop_assert_eq!(back.keys.bytes(), replica.content.keys.bytes());
         prop_assert_eq!(back, replica.content);

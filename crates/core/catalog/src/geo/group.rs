@@ -114,7 +114,7 @@ pub(super) type RangeEpochs = (TableId, KeyRange, Epochs);
 impl Lineage {
     /// Whether the lineage is small enough for the catalog. No real group comes near these limits.
     pub fn is_bounded(&self) -> bool {
-        self.sites.len() <= 256 && postcard::to_stdvec(self).is_ok_and(|bytes| bytes.len() <= 1 << 20)
+        self.sites.len() <= 256 && postcard::to_vec(self).is_ok_and(|bytes| bytes.len() <= 1 << 20)
     }
 }
 
@@ -330,5 +330,5 @@ impl GeoGroup {
 /// A hash for checking whether two cells have the same layout or the same lineage.
 pub fn digest(value: &impl Serialize) -> u64 {
     // Encoding these types cannot fail.
-    xxhash_rust::xxh3::xxh3_64(&postcard::to_stdvec(value).unwrap_or_default())
+    xxhash_rust::xxh3::xxh3_64(&postcard::to_vec(value).unwrap_or_default())
 }

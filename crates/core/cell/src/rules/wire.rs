@@ -34,7 +34,7 @@ use skein_cohort::{
 };
 use skein_model::{
     HostId, Order, RaftGroupId, Slice, StoreId, TableId, Transaction, TxClock, TxId, Value, VersionInfo,
-    Window,
+    Window, binary,
 };
 use skein_storage::rows::{ScanPosition, ScanRow, ScanSpec};
 use skein_transport::Failure;
@@ -89,19 +89,21 @@ struct Output(Vec<u8>);
 
 impl postcard::ser_flavors::Flavor for Output {
     type Output = Vec<u8>;
+    type PushError = !;
+    type FinalizeError = !;
 
-    fn try_extend(&mut self, bytes: &[u8]) -> postcard::Result<()> {
+    fn try_extend(&mut self, bytes: &[u8]) -> Result<(), !> {
         self.0.reserve(bytes.len() + bytes.len() / 64);
         self.0.extend_from_slice(bytes);
         Ok(())
     }
 
-    fn try_push(&mut self, byte: u8) -> postcard::Result<()> {
+    fn try_push(&mut self, byte: u8) -> Result<(), !> {
         self.0.push(byte);
         Ok(())
     }
 
-    fn finalize(self) -> postcard::Result<Vec<u8>> {
+    fn finalize(self) -> Result<Vec<u8>, !> {
         Ok(self.0)
     }
 }
@@ -115,11 +117,7 @@ pub fn encode<T: Serialize>(message: &T) -> Result<Bytes, WireError> {
 
 /// Decodes a message, rejecting trailing bytes.
 pub fn decode<T: DeserializeOwned>(what: &'static str, bytes: &[u8]) -> Result<T, WireError> {
-    match postcard::take_from_bytes(bytes) {
-        Ok((message, [])) => Ok(message),
-        Ok((_, rest)) => Err(WireError { what, why: format!("{} trailing bytes", rest.len()) }),
-        Err(error) => Err(WireError { what, why: error.to_string() }),
-    }
+    binary::decode(bytes).map_err(|why| WireError { what, why })
 }
 
 /// Encodes the value for an internal server row.

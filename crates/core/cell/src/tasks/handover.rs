@@ -33,7 +33,7 @@ impl PeerState {
 
     /// The preferred leader of each cohort, in atlas order.
     pub(crate) fn preferred(&self) -> Vec<Option<HostId>> {
-        let me = Some(self.me().host).filter(|_| self.options.lead_last);
+        let me = self.options.lead_last.then(|| self.me().host);
         let last = self
             .gossip
             .look()
@@ -58,7 +58,7 @@ impl PeerState {
         let runs = |host: &HostId| view.peers.get(host).is_some_and(|it| it.seen.is_some());
         let away = state.atlas.cohorts.iter().flat_map(skein_model::Cohort::hosts);
         let away = away.filter(|host| *host != self.me().host && !runs(host));
-        let me = Some(self.me().host).filter(|_| self.disk_health.steps_aside());
+        let me = self.disk_health.steps_aside().then(|| self.me().host);
         view.unwell.keys().copied().chain(bad_disk).chain(me).chain(away).collect()
     }
 

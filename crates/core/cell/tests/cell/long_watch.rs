@@ -106,7 +106,7 @@ fn a_long_catch_up_ends_at_the_present_and_tells_each_version_once() {
         let writer = tokio::spawn({
             let cell = cell.clone();
             async move {
-                for n in 0.. {
+                for n in (0..ROWS).cycle() {
                     write(&cell, std::iter::once(n * 7919 % ROWS)).await;
                     sleep(Duration::from_millis(50)).await;
                 }

@@ -20,8 +20,8 @@ impl Index {
     pub fn places(&self, key: u32, len: usize) -> impl Iterator<Item = usize> {
         let byte = key as u8;
         let mut same = 0_u32;
-        for at in 0..INLINE {
-            same |= u32::from(self.first[at] == byte) << at;
+        for (at, first) in self.first.iter().enumerate() {
+            same |= u32::from(*first == byte) << at;
         }
         same &= u32::MAX >> (32 - len.min(INLINE)).min(31);
         if len == 0 {

@@ -108,7 +108,7 @@ fn write_bytes(f: &mut fmt::Formatter<'_>, bytes: &[u8]) -> fmt::Result {
 /// Decodes a quoted string. Returns `None` if a backslash is not followed by `"`, `\`, or `x` and
 /// two hexadecimal digits.
 pub(super) fn unquote(quoted: &str) -> Option<Vec<u8>> {
-    let mut rest = quoted.strip_prefix('"')?.strip_suffix('"')?.as_bytes();
+    let mut rest = quoted.strip_circumfix('"', '"')?.as_bytes();
     let mut bytes = Vec::with_capacity(rest.len());
     loop {
         rest = match rest {

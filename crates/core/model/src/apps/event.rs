@@ -2,6 +2,7 @@
 
 use super::QueueId;
 use crate::anchor::place;
+use crate::binary;
 use crate::system_tables::APP_EVENTS;
 use crate::{ContentType, RowOp, TableId, TxClock, Value, WriteOp, row_hash};
 use bytes::{Buf, BufMut, Bytes};
@@ -115,7 +116,7 @@ impl RowChange {
         let hash = row_hash(self.table, &self.key);
         let key = EventKey { queue, due: time, id: position as u64, hash, since: TxClock::ZERO };
         // Writing to memory cannot fail.
-        let bytes = postcard::to_extend(self, vec![RowChange::TAG]).unwrap_or_default().into();
+        let bytes = binary::encode_tagged(RowChange::TAG, self).into();
         (key.in_table(APP_EVENTS), Value { content_type: ContentType::binary(), bytes })
     }
 

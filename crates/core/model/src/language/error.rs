@@ -80,7 +80,7 @@ pub(super) fn locate<F>(text: &str, mut faults: Vec<(usize, F)>) -> Vec<TextProb
     for (i, line) in text.split('\n').enumerate() {
         let end = start + line.len();
         while let Some((offset, fault)) = faults.next_if(|(offset, _)| *offset <= end) {
-            let (excerpt, caret) = excerpt(line.strip_suffix('\r').unwrap_or(line), offset - start);
+            let (excerpt, caret) = excerpt(line.trim_suffix('\r'), offset - start);
             problems.push(TextProblem { fault, line: i + 1, excerpt, caret });
         }
         start = end + 1;

@@ -92,7 +92,7 @@ impl Machine for ListMachine {
 
     async fn promote(&self, staged: ListStaging, place: Bytes) -> Result<(), MachineError> {
         let full = |left: usize| left.checked_sub(1);
-        if self.store.no_room.fetch_update(Ordering::SeqCst, Ordering::SeqCst, full).is_ok() {
+        if self.store.no_room.try_update(Ordering::SeqCst, Ordering::SeqCst, full).is_ok() {
             return Err(MachineError::Full("for the test".into()));
         }
         let mut state = staged.0;

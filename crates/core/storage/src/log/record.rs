@@ -189,8 +189,10 @@ impl Summary {
         }
         if flags & HAS_SPAN != 0 {
             let (first, last) = (take_index(&mut rest)?, take_index(&mut rest)?);
-            summary.span = Some((first, last)).filter(|_| first <= last);
-            summary.span?;
+            if last < first {
+                return None;
+            }
+            summary.span = Some((first, last));
         }
         rest.is_empty().then_some(summary)
     }

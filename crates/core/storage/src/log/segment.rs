@@ -29,7 +29,7 @@ pub(super) fn segment_name(generation: u64) -> String {
 
 /// The generation in a file name, if the file is a segment.
 pub(super) fn parse_segment_name(name: &str) -> Option<u64> {
-    let digits = name.strip_prefix("log-")?.strip_suffix(".segment")?;
+    let digits = name.strip_circumfix("log-", ".segment")?;
     let generation = digits.parse().ok()?;
     (segment_name(generation) == name).then_some(generation)
 }

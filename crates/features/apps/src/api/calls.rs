@@ -181,7 +181,7 @@ fn gathered(view: &View<'_>, mut replies: Vec<Value>, headers: &RequestHeaders<'
                 as_json(reply)
                     .into_iter()
                     .map(|it| if b"\r\n".contains(&it) { b' ' } else { it })
-                    .chain([b'\n'])
+                    .chain(*b"\n")
             };
             Value {
                 content_type: ContentType::Other(NDJSON.into()),

@@ -13,7 +13,7 @@ use skein_model::access::Caller;
 use skein_model::anchor::place;
 use skein_model::apps::{AppVersion, EventKey, RowChange};
 use skein_model::system_tables::{APP_EVENTS, APP_RUN_EXPIRY, APP_RUNS};
-use skein_model::{ContentType, Expect, Patch, RowOp, TxClock, Value, WriteOp};
+use skein_model::{ContentType, Expect, Patch, RowOp, TxClock, Value, WriteOp, binary};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,7 +23,7 @@ const FORMAT: u8 = 4;
 
 pub(crate) fn encode(value: &impl Serialize) -> Value {
     // Writing to memory cannot fail.
-    let bytes = postcard::to_extend(value, vec![FORMAT]).unwrap_or_default().into();
+    let bytes = binary::encode_tagged(FORMAT, value).into();
     Value { content_type: ContentType::binary(), bytes }
 }
 

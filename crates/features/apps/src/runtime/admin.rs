@@ -283,7 +283,7 @@ impl Apps {
         if copied < state.version {
             let expect =
                 vec![if read.value.is_some() { Expect::VersionIn(vec![read.time]) } else { Expect::Absent }];
-            let copy = binary(postcard::to_stdvec(&state.for_backups()).unwrap_or_default().into());
+            let copy = binary(postcard::to_vec(&state.for_backups()).unwrap_or_default().into());
             let mut ops = vec![RowOp { expect, ..RowOp::new(APP_CODE, STATE_KEY.into(), copy) }];
             for app in state.apps.values() {
                 let new = app.schedules.iter().filter(|(_, since)| copied < **since);

@@ -399,7 +399,7 @@ impl Apps {
                 }
                 Ok(_) => {
                     for (pending, answer) in calls.into_iter().rev() {
-                        let stale = Some(answer).filter(|_| planted::is(Bug::StaleReply));
+                        let stale = planted::is(Bug::StaleReply).then_some(answer);
                         waiting.push_front(PendingCall { stale, ..pending });
                     }
                     conflicts += 1;

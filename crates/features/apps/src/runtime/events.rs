@@ -50,7 +50,7 @@ pub(super) struct StoredEvent {
 
 impl StoredEvent {
     fn guarded(&self, op: RowOp) -> RowOp {
-        let guard = Some(Expect::VersionIn(vec![self.time])).filter(|_| !planted::is(Bug::EventTwice));
+        let guard = (!planted::is(Bug::EventTwice)).then(|| Expect::VersionIn(vec![self.time]));
         RowOp { expect: Vec::from_iter(guard), ..op }
     }
 

@@ -56,7 +56,7 @@ impl BorrowedWorkers {
 
 fn encode(message: &impl Serialize) -> Bytes {
     // Writing to memory cannot fail.
-    postcard::to_stdvec(message).unwrap_or_default().into()
+    postcard::to_vec(message).unwrap_or_default().into()
 }
 
 /// Handles a request from another peer. An empty response means that nothing was done.

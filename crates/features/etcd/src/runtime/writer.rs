@@ -160,7 +160,7 @@ impl Writer {
         &mut self,
         calls: &mut mpsc::Receiver<Call>,
         is_wanted: &(dyn Fn() -> bool + Sync),
-    ) -> Result<std::convert::Infallible> {
+    ) -> Result<!> {
         self.take_over().await?;
         let mut ticks = interval(TICK);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);

@@ -2,7 +2,6 @@
 //! handlers.
 
 use std::cell::Cell;
-use std::convert::Infallible;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,7 +17,7 @@ const STACK_BYTES: usize = 512 << 10;
 
 /// Loads the module and runs calls. Returns only on a fatal error, after which the process must
 /// exit.
-pub fn serve(host: &Arc<Host>, settings: &Settings, code: Vec<u8>) -> Result<Infallible, String> {
+pub fn serve(host: &Arc<Host>, settings: &Settings, code: Vec<u8>) -> Result<!, String> {
     let file = format!("{}.js", settings.name);
     let formatter = match str::from_utf8(&code) {
         Ok(text) if !code.contains(&0) => StackFormatter::new(file, text),
@@ -88,7 +87,7 @@ struct Driver<'js> {
 }
 
 impl<'js> Script<'_, 'js> {
-    fn serve(&self, code: Vec<u8>) -> Result<Infallible, String> {
+    fn serve(&self, code: Vec<u8>) -> Result<!, String> {
         let fatal = |error| self.format(&self.explain(error, None));
         let (driver, manifest) = self.load(code).map_err(fatal)?;
         self.check_time()?;
@@ -266,7 +265,7 @@ impl<'js> Script<'_, 'js> {
 /// Suggests a replacement for a missing global. Defining functions that throw would mislead
 /// libraries that test for these globals.
 fn advice(error: &str) -> &'static str {
-    match error.strip_prefix("ReferenceError: ").and_then(|it| it.strip_suffix(" is not defined")) {
+    match error.strip_circumfix("ReferenceError: ", " is not defined") {
         Some("fetch") => "; in an async handler, use await flow.step(name, () => flow.fetch(url))",
         Some("setTimeout" | "setInterval") => {
             r#"; use await flow.sleep("1s") in an async handler, or db.emit(name, data, {in: "1s"})"#

@@ -1,7 +1,6 @@
 //! Runs a WebAssembly module with wasmi. `docs/internals/workers.md` describes its interface.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::sync::Arc;
 
 use serde_json::value::RawValue;
@@ -52,7 +51,7 @@ struct Guest {
 
 /// Loads the module and runs calls. Returns only on a fatal error, after which the process must
 /// exit.
-pub fn serve(host: &Arc<Host>, settings: &Settings, code: Vec<u8>) -> Result<Infallible, String> {
+pub fn serve(host: &Arc<Host>, settings: &Settings, code: Vec<u8>) -> Result<!, String> {
     let explain = |error: Error| match error.as_trap_code() {
         Some(TrapCode::GrowthOperationLimited) => format!("{}.wasm: {}", settings.name, settings.too_big()),
         _ => format!("{}.wasm: {error}", settings.name),

@@ -22,6 +22,8 @@ fn build() -> Option<Vec<u8>> {
     let folder = Path::new(env!("CARGO_TARGET_TMPDIR")).join("wasm");
     let output = Command::new(env!("CARGO"))
         .args(["build", "--locked", "-p", "skein-app-sdk", "--example", "shop", "--target", TARGET])
+        // The compiler that CI can install for this target is older than the workspace requires.
+        .arg("--ignore-rust-version")
         .env("CARGO_TARGET_DIR", &folder)
         .env("RUSTC", rustc)
         .output()

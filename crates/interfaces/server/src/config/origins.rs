@@ -23,7 +23,7 @@ impl AllowedOrigins {
 
 /// Returns an origin in the form in which browsers send it (RFC 6454, section 6.2).
 fn serialise(text: &str) -> Option<String> {
-    let text = text.strip_suffix('/').unwrap_or(text).to_ascii_lowercase();
+    let text = text.trim_suffix('/').to_ascii_lowercase();
     let uri: Uri = text.parse().ok()?;
     let (scheme, host) = (uri.scheme_str()?, uri.host().filter(|it| !it.is_empty() && !it.contains('*'))?);
     let port = uri.port_u16().map(|port| format!(":{port}")).unwrap_or_default();

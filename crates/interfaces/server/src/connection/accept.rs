@@ -15,7 +15,6 @@ use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
 use skein_model::locked;
 use skein_transport::Https;
-use std::convert::Infallible;
 use std::future::{Future, poll_fn};
 use std::io::Write as _;
 use std::pin::pin;
@@ -153,7 +152,7 @@ async fn answer<H: Handler>(
     conn: &Arc<Connection>,
     mut request: Request<Incoming>,
     upgrade: &Mutex<Option<Upgrade>>,
-) -> Result<Response<Body>, Infallible> {
+) -> Result<Response<Body>, !> {
     let busy = conn.busy();
     let shares =
         (port == Port::Data && handler.is_native()).then(|| shared::requested(&mut request)).flatten();

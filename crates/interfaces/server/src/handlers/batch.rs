@@ -382,7 +382,7 @@ fn within_limit(len: usize) -> HttpResult<()> {
 
 /// A JSON string as text, borrowed if it has no escapes.
 fn string(raw: &RawValue) -> Option<Cow<'_, str>> {
-    let inner = raw.get().strip_prefix('"')?.strip_suffix('"')?;
+    let inner = raw.get().strip_circumfix('"', '"')?;
     if memchr::memchr(b'\\', inner.as_bytes()).is_none() {
         return Some(Cow::Borrowed(inner));
     }

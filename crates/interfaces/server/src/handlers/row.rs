@@ -184,7 +184,7 @@ fn show_read(
     if at.is_none() {
         headers.insert(CACHE_CONTROL, REVALIDATE);
     }
-    Ok((response, Some(value).filter(|_| !not_modified)))
+    Ok((response, (!not_modified).then_some(value)))
 }
 
 fn put_read(headers: &mut HeaderMap, read_time: TxClock) {

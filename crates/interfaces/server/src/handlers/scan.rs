@@ -601,7 +601,7 @@ mod tests {
                 writer: Writer::new(format, Authors::default(), false),
                 meter: MemoryMeter::default(),
             };
-            std::future::ready(Ok::<_, std::convert::Infallible>(Response::new(Body::stream(body))))
+            std::future::ready(Ok::<_, !>(Response::new(Body::stream(body))))
         });
         let connection = hyper::server::conn::http1::Builder::new()
             .serve_connection(hyper_util::rt::TokioIo::new(server), service);

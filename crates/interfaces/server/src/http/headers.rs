@@ -277,7 +277,7 @@ impl<'a> RequestHeaders<'a> {
         if let Some(key) = self.idempotency_key.map(HeaderValue::as_bytes) {
             // Accept the key with or without quotes. The IETF draft requires them, but most clients
             // omit them.
-            let key = key.strip_prefix(b"\"").and_then(|key| key.strip_suffix(b"\"")).unwrap_or(key);
+            let key = key.strip_circumfix(b"\"", b"\"").unwrap_or(key);
             if key.is_empty() || self.transaction_id.is_some() {
                 return Err(Problem::bad_request(
                     "Idempotency-Key must not be empty, and cannot be combined with Transaction-ID. Send \

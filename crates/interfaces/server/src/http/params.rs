@@ -311,7 +311,7 @@ pub fn integer(name: &str, raw: &str) -> HttpResult<i32> {
 }
 
 fn plus_restored(value: &str) -> &str {
-    value.strip_prefix(' ').unwrap_or(value)
+    value.trim_prefix(' ')
 }
 
 #[cfg(test)]

@@ -96,7 +96,7 @@ pub(crate) const ETAG_BYTES_MAX: usize = 20;
 
 /// Writes the ETag of a version: its timestamp in upper-case hexadecimal, quoted.
 pub(crate) fn write_etag(buffer: &mut [u8; ETAG_BYTES_MAX], time: TxClock) -> &[u8] {
-    let digits = (64 - time.0.leading_zeros() as usize).div_ceil(4).max(1);
+    let digits = (time.0.bit_width() as usize).div_ceil(4).max(1);
     buffer[..3].copy_from_slice(b"\"0x");
     for (i, byte) in buffer[3..3 + digits].iter_mut().rev().enumerate() {
         *byte = b"0123456789ABCDEF"[(time.0 >> (4 * i) & 15) as usize];

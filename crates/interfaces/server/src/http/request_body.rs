@@ -405,7 +405,6 @@ mod tests {
     use super::*;
     use http_body_util::{Full, StreamBody};
     use skein_cell::MemoryBudget;
-    use std::convert::Infallible;
 
     const LIMIT: BodyLimit = BodyLimit { what: "A value", bytes_max: 10 };
 
@@ -422,7 +421,7 @@ mod tests {
     }
 
     /// A body in pieces, without a declared length.
-    fn pieces(pieces: &[&'static [u8]]) -> impl http_body::Body<Data = Bytes, Error = Infallible> + use<> {
+    fn pieces(pieces: &[&'static [u8]]) -> impl http_body::Body<Data = Bytes, Error = !> + use<> {
         let frames: Vec<_> = pieces.iter().map(|p| Ok(Frame::data(Bytes::from_static(p)))).collect();
         StreamBody::new(futures_util::stream::iter(frames))
     }
@@ -432,12 +431,9 @@ mod tests {
 
     impl http_body::Body for Unasked {
         type Data = Bytes;
-        type Error = Infallible;
+        type Error = !;
 
-        fn poll_frame(
-            self: Pin<&mut Self>,
-            _: &mut Context<'_>,
-        ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
+        fn poll_frame(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, !>>> {
             panic!("the body was read")
         }
 
@@ -498,7 +494,7 @@ mod tests {
     async fn a_body_that_stops_is_given_up() {
         let config =
             RequestConfig { memory: &MemoryBudget::new(100), body_timeout: Duration::from_millis(1) };
-        let stopped = StreamBody::new(futures_util::stream::pending::<Result<Frame<Bytes>, Infallible>>());
+        let stopped = StreamBody::new(futures_util::stream::pending::<Result<Frame<Bytes>, !>>());
         assert_eq!(read_body(config, stopped, LIMIT, false).await.unwrap_err().kind, Kind::SlowRequest);
     }
 }

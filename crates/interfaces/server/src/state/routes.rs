@@ -270,7 +270,7 @@ impl Resource {
         let rest = path.strip_prefix(self.pattern.0)?;
         let Some(suffix) = self.pattern.1 else { return matches!(rest, "" | "/").then_some("") };
         let is_key = self.path.ends_with("Key}");
-        let name = if is_key { rest } else { rest.strip_suffix('/').unwrap_or(rest).strip_suffix(suffix)? };
+        let name = if is_key { rest } else { rest.trim_suffix('/').strip_suffix(suffix)? };
         (!name.is_empty() && !name.contains('/')).then_some(name)
     }
 }

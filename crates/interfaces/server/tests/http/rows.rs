@@ -140,7 +140,7 @@ fn pages_linked_together_are_one_snapshot_of_the_table() {
         // Later pages do not include writes made after the first page was read.
         server.put("/table/0x1?key=k99", "new");
         let Some(link) = page.header("link") else { break };
-        let reference = link.strip_prefix('<').unwrap().strip_suffix(">; rel=\"next\"").unwrap();
+        let reference = link.strip_circumfix('<', ">; rel=\"next\"").unwrap();
         assert!(reference.starts_with("0x1?key=k"), "{link}");
         target = format!("/table/{reference}");
     }

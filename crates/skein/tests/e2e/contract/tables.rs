@@ -215,7 +215,7 @@ fn sizes_and_the_row_estimate_are_within_a_fifth() {
     let schema = "table stock { id: 1; }; table files { id: 2; }; table places { id: 3; index: n; }; table old { id: 4; };";
     assert_eq!(ask(&server.admin, "PUT", "/admin/schema", &[], schema.as_bytes()).status, 200);
     let batch = |table: &str, keys: std::ops::Range<u32>, op: &str| {
-        let value = |n: u32| Some(serde_json::json!({"n": n})).filter(|_| op == "put");
+        let value = |n: u32| (op == "put").then_some(serde_json::json!({"n": n}));
         let ops =
             Vec::from_iter(keys.map(
                 |n| serde_json::json!({"table": table, "key": n.to_string(), "op": op, "value": value(n)}),

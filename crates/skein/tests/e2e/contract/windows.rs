@@ -161,7 +161,7 @@ fn rows(reply: &Reply) -> Vec<Version> {
 /// Resolves the link to the next page, which is relative to `target`.
 fn next(target: &str, reply: &Reply) -> Option<String> {
     let link = reply.header("link")?;
-    let reference = link.strip_prefix('<').and_then(|l| l.strip_suffix(">; rel=\"next\""));
+    let reference = link.strip_circumfix('<', ">; rel=\"next\"");
     let reference = reference.unwrap_or_else(|| panic!("{link:?}"));
     let folder = target.split('?').next().unwrap().rsplit_once('/').unwrap().0;
     assert!(!reference.contains('/') && !reference.starts_with('?'), "{link:?}");

@@ -348,7 +348,7 @@ impl Run {
             let query = if let Write::Append(_) = op.write { "?append" } else { "" };
             let target = format!("/{}/k{}{query}", self.cells.name(op.key.0), op.key.1);
             let mut headers = Vec::from_iter(ttl.as_deref().map(|ttl| ("Expires-In", ttl)));
-            headers.extend(Some(("Content-Type", media_type)).filter(|_| !media_type.is_empty()));
+            headers.extend((!media_type.is_empty()).then_some(("Content-Type", media_type)));
             self.cells.send(user, method, &target, &headers, body.as_bytes())
         };
         if reply.status == 200 {

@@ -237,9 +237,8 @@ fn pass(time: Duration) {
 /// The generation of the oldest log segment.
 fn oldest_segment(dir: &Path) -> u64 {
     let names = std::fs::read_dir(dir.join("log")).unwrap().map(|e| e.unwrap().file_name());
-    let generation = |name: std::ffi::OsString| {
-        name.to_str()?.strip_prefix("log-")?.strip_suffix(".segment")?.parse::<u64>().ok()
-    };
+    let generation =
+        |name: std::ffi::OsString| name.to_str()?.strip_circumfix("log-", ".segment")?.parse::<u64>().ok();
     names.filter_map(generation).min().unwrap()
 }
 

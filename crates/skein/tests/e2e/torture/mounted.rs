@@ -5,9 +5,10 @@ use crate::support::within;
 use crate::torture::disk::{Disk, Ino, ROOT};
 use crate::torture::rng::Rng;
 use fuser::{
-    BackgroundSession, BsdFileFlags, Config, Errno, FileAttr, FileHandle, FileType, Filesystem, FopenFlags,
-    Generation, INodeNo, LockOwner, OpenFlags, Owner, RenameFlags, ReplyAttr, ReplyCreate, ReplyData,
-    ReplyDirectory, ReplyEmpty, ReplyEntry, ReplyStatfs, ReplyWrite, Request, TimeOrNow, WriteFlags,
+    BackgroundSession, Config, Errno, FallocateFlags, FileAttr, FileHandle, FileType, Filesystem, FopenFlags,
+    Generation, INodeNo, LockOwner, Mode, OpenFlags, Owner, RenameFlags, ReplyAttr, ReplyCreate, ReplyData,
+    ReplyDirectory, ReplyEmpty, ReplyEntry, ReplyStatfs, ReplyWrite, Request, SecurityContext, SetAttr,
+    WriteFlags,
 };
 use std::ffi::OsStr;
 use std::io;
@@ -15,7 +16,7 @@ use std::path::Path;
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, UNIX_EPOCH};
 
 /// Nothing else changes the file system, so the kernel may cache its state.
 const TTL: Duration = Duration::from_secs(3600);
@@ -167,23 +168,13 @@ impl Filesystem for Drive {
         &self,
         _: &Request,
         ino: INodeNo,
-        _: Option<u32>,
-        _: Option<u32>,
-        _: Option<u32>,
-        size: Option<u64>,
-        _: Option<TimeOrNow>,
-        _: Option<TimeOrNow>,
-        _: Option<SystemTime>,
+        changes: SetAttr,
         _: Option<FileHandle>,
-        _: Option<SystemTime>,
-        _: Option<SystemTime>,
-        _: Option<SystemTime>,
-        _: Option<BsdFileFlags>,
         _: bool,
         reply: ReplyAttr,
     ) {
         let done = self.writable().and_then(|mut disk| {
-            if let Some(size) = size {
+            if let Some(size) = changes.size {
                 disk.resize(ino.0, size as usize);
             }
             attributes(&disk, ino.0)
@@ -191,7 +182,17 @@ impl Filesystem for Drive {
         answer_attributes(reply, done);
     }
 
-    fn mkdir(&self, _: &Request, parent: INodeNo, name: &OsStr, _: u32, _: u32, _: Owner, reply: ReplyEntry) {
+    fn mkdir(
+        &self,
+        _: &Request,
+        parent: INodeNo,
+        name: &OsStr,
+        _: Mode,
+        _: Mode,
+        _: Owner,
+        _: &[SecurityContext<'_>],
+        reply: ReplyEntry,
+    ) {
         answer_entry(reply, created(self, parent, name, true));
     }
 
@@ -230,11 +231,12 @@ impl Filesystem for Drive {
         _: &Request,
         parent: INodeNo,
         name: &OsStr,
-        _: u32,
-        _: u32,
-        _: i32,
+        _: Mode,
+        _: Mode,
+        _: OpenFlags,
         _: bool,
         _: Owner,
+        _: &[SecurityContext<'_>],
         reply: ReplyCreate,
     ) {
         match created(self, parent, name, false) {
@@ -302,12 +304,12 @@ impl Filesystem for Drive {
         _: FileHandle,
         offset: u64,
         length: u64,
-        mode: i32,
+        mode: FallocateFlags,
         reply: ReplyEmpty,
     ) {
         let done = self.writable().and_then(|mut disk| {
             // Only extending the file is supported.
-            if mode != 0 {
+            if !mode.is_empty() {
                 return Err(Errno::EOPNOTSUPP);
             }
             let len = disk.read(ino.0).ok_or(Errno::EISDIR)?.len();

@@ -7,7 +7,6 @@ use bytes::Bytes;
 use http_body_util::Full;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
-use std::convert::Infallible;
 use std::net::SocketAddr;
 use tokio::sync::oneshot;
 
@@ -70,7 +69,7 @@ async fn serve(listener: std::net::TcpListener, body: Bytes, mut stopped: onesho
             response
                 .headers_mut()
                 .insert(http::header::CONTENT_TYPE, http::HeaderValue::from_static("application/json"));
-            async { Ok::<_, Infallible>(response) }
+            async { Ok::<_, !>(response) }
         });
         tokio::spawn(async move {
             // Ignore errors: they mean that the client closed the connection, and the client

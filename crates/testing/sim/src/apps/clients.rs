@@ -84,7 +84,7 @@ impl Site {
         };
         let has_id = mode != CallMode::Read(None) && rng.one_in(3);
         let id = has_id.then(|| TxId::from_be_bytes(&rng.draw().to_be_bytes()));
-        self.enter(name, Some(key).filter(|_| !rng.one_in(4)), mode, id, data)
+        self.enter(name, (!rng.one_in(4)).then_some(key), mode, id, data)
     }
 
     /// Adds a request to the ledger and returns its index.

@@ -213,7 +213,7 @@ impl Handler for Link {
             let inner = inner.ok_or_else(|| failure("closed"))?;
             let (cohort, ask): (usize, Ask) = postcard::from_bytes(&body).map_err(failure)?;
             let response = inner.here(cohort, ask, deadline).await;
-            postcard::to_stdvec(&response).map(Bytes::from).map_err(failure)
+            postcard::to_vec(&response).map(Bytes::from).map_err(failure)
         })
     }
 
@@ -294,7 +294,7 @@ impl Inner {
         if let Ask::Write { again, .. } = &mut ask {
             *again = true;
         }
-        let Ok(body) = postcard::to_stdvec(&(cohort, ask)) else {
+        let Ok(body) = postcard::to_vec(&(cohort, ask)) else {
             return CohortResponse::Broken("a request cannot be encoded".into());
         };
         let transport = locked(&self.transport).clone();

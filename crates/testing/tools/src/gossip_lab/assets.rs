@@ -47,7 +47,7 @@ mod tests {
                 assert!(!rest.contains(elsewhere), "{} names {elsewhere}", asset.path);
             }
             let named = text.split(['"', '\'']).filter_map(|word| {
-                let word = word.strip_prefix("./").unwrap_or(word);
+                let word = word.trim_prefix("./");
                 let is_file = [".js", ".css", ".svg"].iter().any(|end| word.ends_with(end));
                 (is_file && !word.contains([' ', '/'])).then_some(word)
             });

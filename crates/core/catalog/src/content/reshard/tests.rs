@@ -46,7 +46,7 @@ impl Replica {
             assert_eq!(self.0, before, "a refusal changes nothing");
         }
         self.0.state.check().unwrap();
-        let kept = postcard::to_stdvec(&self.0).unwrap();
+        let kept = postcard::to_vec(&self.0).unwrap();
         assert_eq!(postcard::from_bytes::<Content>(&kept).as_ref(), Ok(&self.0));
         result.map(|outcome| outcome.changed)
     }

@@ -59,7 +59,7 @@ fn every_error_reaches_another_peer_unchanged() {
     // An existing variant would fail with a truncation error. Only an unknown discriminant is
     // reported as invalid.
     let next = postcard::from_bytes::<RequestError>(&[errors.len() as u8]);
-    assert_eq!(next, Err(postcard::Error::SerdeDeCustom), "a variant is missing in this test");
+    assert!(matches!(next, Err(postcard::DeserializerError::Custom(_))), "a variant is missing in this test");
 }
 
 #[test]

@@ -66,13 +66,13 @@ impl CancelState {
     pub(super) fn lock_out(&self) {
         let lock_out = |state| (state != CANCELLED).then_some(LOCKED_OUT);
         // A withdrawn request stays withdrawn.
-        let _ = self.0.fetch_update(Ordering::AcqRel, Ordering::Acquire, lock_out);
+        let _ = self.0.try_update(Ordering::AcqRel, Ordering::Acquire, lock_out);
     }
 
     /// Withdraws the request, so that it has no effect. Returns `None` if it is too late to do so.
     pub(crate) fn cancel(&self) -> Option<WaitedFor> {
         let cancel = |state| (state < JUDGED).then_some(CANCELLED);
-        match self.0.fetch_update(Ordering::AcqRel, Ordering::Acquire, cancel) {
+        match self.0.try_update(Ordering::AcqRel, Ordering::Acquire, cancel) {
             Ok(QUEUED) => Some(WaitedFor::Turn),
             Ok(_) => Some(WaitedFor::Rows),
             Err(_) => None,

@@ -135,7 +135,6 @@ where
 mod tests {
     use super::*;
     use std::cell::RefCell;
-    use std::convert::Infallible;
 
     const SOON: Duration = Duration::from_secs(5);
 
@@ -149,7 +148,7 @@ mod tests {
     }
 
     impl Script {
-        async fn ask(&self, cohort: usize, want: CutRequest) -> Result<CutResponse, Infallible> {
+        async fn ask(&self, cohort: usize, want: CutRequest) -> Result<CutResponse, !> {
             tokio::time::sleep(Duration::from_millis(1)).await;
             self.asked.borrow_mut().push((cohort, want.clone()));
             Ok(match want {
@@ -183,7 +182,7 @@ mod tests {
         }
     }
 
-    async fn run(script: &Script) -> Result<TxClock, CutError<Infallible>> {
+    async fn run(script: &Script) -> Result<TxClock, CutError<!>> {
         let slices = vec![Slice::ALL; script.presents.len()];
         find_cut(
             &slices,

@@ -19,8 +19,8 @@ fn record_of(owner: u64, counter: u64, text: &str) -> Record {
 fn catch_up(known: u64, missed: u64, seed: u64) -> (u64, u64) {
     let mut net = Net::of(2, seed);
     for owner in 0..known {
-        for at in 0..2 {
-            net.nodes[at].facts.put(record_of(owner, 1, "12345678"));
+        for node in &mut net.nodes[..2] {
+            node.facts.put(record_of(owner, 1, "12345678"));
         }
     }
     for at in 0..missed {

@@ -147,8 +147,8 @@ impl World {
                 let other = self.below(at + 1);
                 order.swap(at, other);
             });
-            for pair in order.chunks_exact(2) {
-                self.link(pair[0], pair[1]);
+            for &[a, b] in order.as_chunks().0 {
+                self.link(a, b);
             }
         }
         self

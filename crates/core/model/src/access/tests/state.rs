@@ -192,7 +192,7 @@ Unknown table fruit (define it in the schema first) at line 2
 fn a_renamed_table_moves_no_right() {
     let state = state("user u { read a; };");
     let state = state.add_token(&new_token(1, "u"), NOW).unwrap();
-    let again: AccessState = postcard::from_bytes(&postcard::to_stdvec(&state).unwrap()).unwrap();
+    let again: AccessState = postcard::from_bytes(&postcard::to_vec(&state).unwrap()).unwrap();
     assert_eq!(again, state);
     // The stored state knows the table's ID, so the schema is not consulted again.
     let user = again.authenticate(new_token(1, "u").id, &new_token(1, "u").hash, NOW).unwrap();
@@ -217,10 +217,10 @@ fn a_state_comes_back_as_it_was_stored_and_damage_is_refused() {
     let state = state(text).add_token(&old, NOW).unwrap();
     let state = state.add_token(&NewToken { replaces, ..new_token(2, "u") }, NOW).unwrap();
     let state = state.put_list(&text.replace(" user gone { };", ""), None, table).unwrap();
-    let bytes = postcard::to_stdvec(&state).unwrap();
+    let bytes = postcard::to_vec(&state).unwrap();
     assert_eq!(postcard::from_bytes(&bytes), Ok(state.clone()));
     assert_eq!(
-        postcard::from_bytes(&postcard::to_stdvec(&AccessState::default()).unwrap()),
+        postcard::from_bytes(&postcard::to_vec(&AccessState::default()).unwrap()),
         Ok(AccessState::default())
     );
     for at in 0..bytes.len() {
@@ -228,7 +228,7 @@ fn a_state_comes_back_as_it_was_stored_and_damage_is_refused() {
         let mut damaged = bytes.clone();
         damaged[at] ^= 1;
         if let Ok(other) = postcard::from_bytes::<AccessState>(&damaged) {
-            let again = postcard::to_stdvec(&other).unwrap();
+            let again = postcard::to_vec(&other).unwrap();
             assert_eq!(postcard::from_bytes(&again), Ok(other));
         }
     }

@@ -17,7 +17,6 @@ use http_body::{Body as _, Frame, SizeHint};
 use hyper::body::Incoming;
 use skein_cell::Permit;
 use skein_model::locked;
-use std::convert::Infallible;
 use std::io;
 use std::pin::Pin;
 use std::sync::atomic::Ordering::Relaxed;
@@ -251,7 +250,7 @@ pub(super) struct StreamService<H> {
 
 impl<H: Handler> hyper::service::Service<Request<Incoming>> for StreamService<H> {
     type Response = Response<ResponseBody>;
-    type Error = Infallible;
+    type Error = !;
     type Future = ResponseFuture;
 
     fn call(&self, mut request: Request<Incoming>) -> ResponseFuture {
@@ -283,7 +282,7 @@ pub(super) struct ResponseFuture {
 }
 
 impl Future for ResponseFuture {
-    type Output = Result<Response<ResponseBody>, Infallible>;
+    type Output = Result<Response<ResponseBody>, !>;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         let Some(handling) = &mut self.handling else { return Poll::Pending };

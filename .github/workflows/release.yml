@@ -62,6 +62,9 @@ jobs:
       - uses: actions/download-artifact@v4
         with:
           path: target/binaries
+      - uses: actions/setup-node@v4
+        with:
+          node-version: 26
       - name: Install the tools
         run: |
           rustup default "$(sed -n 's/^rust-version = "\(.*\)"/\1/p' Cargo.toml)"

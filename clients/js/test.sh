@@ -7,8 +7,8 @@ SKEIN=$(realpath "${SKEIN:-$here/../../target/debug/skein}")
 cd "$here"
 unset SKEIN_TOKEN SKEIN_CA
 
-if ! node -e 'process.getBuiltinModule("node:fs")' 2>/dev/null; then
-    echo "SKIPPED node: the JavaScript client needs Node 20.16 or later"
+if ! node -e 'process.exit(parseInt(process.versions.node) >= 26 ? 0 : 1)' 2>/dev/null; then
+    echo "SKIPPED node: the JavaScript client needs Node.js 26 or later"
     exit 0
 fi
 npm ci --silent --prefer-offline --ignore-scripts

@@ -2,7 +2,7 @@ import { randomBytes } from "node:crypto";
 import type { Client } from "skeindb";
 import { test } from "skeindb/vitest";
 import { expect } from "vitest";
-import { createShop } from "./shop.js";
+import { createShop } from "./shop.ts";
 
 const ANN = { email: "ann@shop.example", password: "a long password" };
 

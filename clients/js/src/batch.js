@@ -1,7 +1,7 @@
 // Batches: several rows written atomically.
 
 import { Invalid } from "./errors.js";
-import { keyBytes, rowMembers, toBase64, utf8 } from "./keys.js";
+import { keyBytes, rowMembers, utf8 } from "./keys.js";
 import { encodeValue } from "./model.js";
 import { Binary, checkOptions, conditionOf, expiryOf } from "./values.js";
 import { mergePatchOf, patchOf, suffixOf, whole } from "./values.js";
@@ -32,10 +32,10 @@ function encode({ op, table, key, content, expires, create, sum }) {
   // These fields are JSON text already.
   let raw = "";
   if (content instanceof Binary) {
-    Object.assign(members, { base64: toBase64(content.bytes), contentType: content.contentType });
+    Object.assign(members, { base64: content.bytes.toBase64(), contentType: content.contentType });
   } else if (content?.text.trim() !== content?.text && (op === "create" || op === "update")) {
     // The JSON of the batch would lose the whitespace around the value.
-    const base64 = toBase64(utf8(content?.text ?? ""));
+    const base64 = utf8(content?.text ?? "").toBase64();
     Object.assign(members, { base64, contentType: "application/json" });
   } else if (content) {
     raw = `,"value":${content.text}`;

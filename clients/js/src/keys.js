@@ -63,7 +63,7 @@ export function spell(bytes) {
 /** The fields that name a row in a batch. @param {string} table @param {Uint8Array} bytes */
 export function rowMembers(table, bytes) {
   const key = keyOf(bytes);
-  return typeof key === "string" ? { table, key } : { table, keyBase64: toBase64(bytes) };
+  return typeof key === "string" ? { table, key } : { table, keyBase64: bytes.toBase64() };
 }
 
 /** One string for each row, for use in maps. @param {string} table @param {Uint8Array} key */
@@ -113,23 +113,6 @@ export function query(params) {
     parts.push(`${name}=${spell(value instanceof Uint8Array ? value : utf8(String(value)))}`);
   }
   return parts.join("&");
-}
-
-/** @param {Uint8Array} bytes */
-export function toBase64(bytes) {
-  let text = "";
-  for (let at = 0; at < bytes.length; at += 8192) {
-    text += String.fromCharCode(...bytes.subarray(at, at + 8192));
-  }
-  return btoa(text);
-}
-
-/** @param {string} base64 @returns {Uint8Array} */
-export function fromBase64(base64) {
-  const text = atob(base64);
-  const bytes = new Uint8Array(text.length);
-  for (let at = 0; at < text.length; at++) bytes[at] = text.charCodeAt(at);
-  return bytes;
 }
 
 /** @param {Uint8Array[]} chunks @returns {Uint8Array} */

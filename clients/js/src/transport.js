@@ -66,7 +66,7 @@ function headersOf(call) {
   return Object.fromEntries(given.map(([name, value]) => [name, String(value)]));
 }
 
-/** @param {typeof fetch} fetch @returns {Transport} */
+/** @param {typeof globalThis.fetch} fetch @returns {Transport} */
 export function fetchTransport(fetch) {
   const greeted = new Set();
 

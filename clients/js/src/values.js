@@ -2,7 +2,7 @@
 
 import { dateText } from "./dates.js";
 import { Decode, Invalid, describe } from "./errors.js";
-import { fromBase64, keyOf, utf8 } from "./keys.js";
+import { keyOf, utf8 } from "./keys.js";
 
 /** @import { Key } from "./keys.js" */
 
@@ -244,7 +244,8 @@ export function partsOf(json) {
  */
 export function parseRow(line, found, readTime, keysOnly = false) {
   const { time, clipped } = found;
-  const key = typeof found.keyBase64 === "string" ? fromBase64(found.keyBase64) : found.key;
+  const key =
+    typeof found.keyBase64 === "string" ? Uint8Array.fromBase64(found.keyBase64) : found.key;
   const hasKey = typeof key === "string" || key instanceof Uint8Array;
   if (!hasKey || typeof time !== "number" || (found.value === undefined && !keysOnly)) {
     throw new Error("a row lacks its key, timestamp or value");
@@ -255,7 +256,7 @@ export function parseRow(line, found, readTime, keysOnly = false) {
   if (found.large) {
     row.value = new Large(clipped, found.value.contentType);
   } else if (found.encoded) {
-    row.value = new Binary(fromBase64(found.value.base64), found.value.contentType);
+    row.value = new Binary(Uint8Array.fromBase64(found.value.base64), found.value.contentType);
   } else if (exists && !keysOnly) {
     row.value = found.value;
     row.text = partsOf(line).find((part) => part.startsWith('"value":'))?.slice('"value":'.length);

@@ -19,7 +19,7 @@ import { solo } from "./peers.js";
 const root = `${import.meta.dirname}/..`;
 const examples = `${root}/../../examples`;
 const read = (path) => readFileSync(path, "utf8");
-const filter = (path) => !["node_modules", "dist"].includes(basename(path));
+const filter = (path) => basename(path) !== "node_modules";
 
 function readmeCode(language) {
   const blocks = [...read(`${root}/README.md`).matchAll(/^```(\w+)\n(.*?)^```/gms)];
@@ -82,7 +82,7 @@ test("the packed tarball", async (t) => {
 
     const settings = { SKEIN_URL: (await solo(t)).http, PORT: "0" };
     const stdio = ["ignore", "pipe", "inherit"];
-    const shop = spawn(process.execPath, ["dist/main.js"], { cwd, env: settings, stdio });
+    const shop = spawn(process.execPath, ["main.ts"], { cwd, env: settings, stdio });
     t.after(() => shop.kill());
     const { value: line } = await createInterface(shop.stdout)[Symbol.asyncIterator]().next();
     assert.equal((await fetch(`${line.split(" ").pop()}/orders`)).status, 401);

@@ -1,4 +1,4 @@
-// Edge cases of the web APIs, each with the result or the name of the exception in Node.js 20.
+// Edge cases of the web APIs, each with the result or the name of the exception in Node.js 26.
 // To check the expectations, run `node conformance.mjs`.
 
 const { subtle } = crypto

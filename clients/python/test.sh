@@ -28,7 +28,7 @@ export PYTHONPYCACHEPREFIX=$work/bytecode UV_NATIVE_TLS=1 UV_LINK_MODE=symlink
 [ "$mode" != --heavy ] || UV_LINK_MODE=hardlink
 unset PYTHONDONTWRITEBYTECODE
 cd "$here"
-python3 -m pip install -q --root-user-action ignore --target "$work/uv" uv==0.13.15 ||
+python3 -m pip install -q --root-user-action ignore --target "$work/uv" uv==0.14.1 ||
     skip "pip cannot install the tools for the Python client"
 uv() { "$work/uv/bin/uv" -q "$@"; }
 uv build --wheel --python python3 --out-dir "$work/dist"
@@ -42,7 +42,7 @@ if [ "$mode" = --versions ]; then
         echo "Python $version"
         micromamba create -q -y -p "$work/$version" -c conda-forge "python=$version" pip
         "$work/$version/bin/python" -m pip install -q --root-user-action ignore --no-index "$wheel"
-        uv pip install --python "$work/$version" pytest==9.0.2 pytest-xdist==3.8.0
+        uv pip install --python "$work/$version" pytest==9.2.0 pytest-xdist==3.9.0
         SKEIN_BANK_SECONDS=${SKEIN_BANK_SECONDS:-5} \
             "$work/$version/bin/pytest" "${options[@]}" -n 2 --dist loadfile tests "$@"
     done

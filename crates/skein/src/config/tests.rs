@@ -1,4 +1,5 @@
 use super::*;
+use std::assert_matches;
 
 const MACHINE: Available = Available { bytes: 8 << 30, source: LimitSource::Ram };
 
@@ -138,9 +139,7 @@ fn a_value_of_the_wrong_kind_teaches_the_right_one() {
 fn a_named_file_has_to_exist() {
     let dir = tempfile::tempdir().unwrap();
     let missing = dir.path().join("other.toml");
-    assert!(
-        matches!(Config::load(Some(&missing), dir.path()), Err(ConfigError::Read { path, .. }) if path == missing)
-    );
+    assert_matches!(Config::load(Some(&missing), dir.path()), Err(ConfigError::Read { path, .. }) if path == missing);
 }
 
 #[test]

@@ -1,4 +1,5 @@
 use super::*;
+use std::assert_matches;
 
 const IDENTITY: Identity = Identity {
     host: HostId(0xF47F_4AA7_602F_3857),
@@ -24,7 +25,7 @@ fn a_flip_of_any_bit_and_a_cut_anywhere_are_noticed() {
     let check = |bytes: &[u8], what: String| {
         fs::write(&path, bytes).unwrap();
         let found = read_identity(root.path());
-        assert!(matches!(found, Err(DataDirError::File(FileError::Damaged { .. }))), "{what}: {found:?}");
+        assert_matches!(found, Err(DataDirError::File(FileError::Damaged { .. })), "{what}: {found:?}");
     };
     for at in 0..file.len() {
         check(&file[..at], format!("cut at {at}"));
@@ -42,11 +43,11 @@ fn a_new_directory_keeps_the_ids_it_was_given_and_says_so_the_second_time() {
     let mut lock = Lock::take(&dir).unwrap();
     let (host, cell) = (Some(HostId(1)), Some(CellId(2)));
     let first = initialise(&dir, &mut lock, host, cell).unwrap();
-    assert!(matches!(first, Initialised::New(Identity { host: HostId(1), cell: CellId(2), .. })));
+    assert_matches!(first, Initialised::New(Identity { host: HostId(1), cell: CellId(2), .. }));
     assert_eq!(initialise(&dir, &mut lock, host, cell).unwrap(), Initialised::Already(first.identity()));
     assert_eq!(initialise(&dir, &mut lock, None, None).unwrap(), Initialised::Already(first.identity()));
     let other = initialise(&dir, &mut lock, Some(HostId(3)), None);
-    assert!(matches!(other, Err(DataDirError::OtherIds { found, .. }) if found == first.identity()));
+    assert_matches!(other, Err(DataDirError::OtherIds { found, .. }) if found == first.identity());
 }
 
 #[test]
@@ -69,7 +70,7 @@ fn a_directory_with_foreign_files_is_left_alone() {
     fs::write(root.path().join("thesis.tex"), "").unwrap();
     let mut lock = Lock::take(root.path()).unwrap();
     let refused = initialise(root.path(), &mut lock, None, None);
-    assert!(matches!(refused, Err(DataDirError::Foreign { example, .. }) if example == "thesis.tex"));
+    assert_matches!(refused, Err(DataDirError::Foreign { example, .. }) if example == "thesis.tex");
     assert!(!root.path().join(IDENTITY_FILE).exists());
 }
 
@@ -79,7 +80,7 @@ fn an_interrupted_init_can_be_repeated() {
     fs::write(root.path().join(IDENTITY_DRAFT), "skein-dir").unwrap();
     fs::write(root.path().join("skein.toml"), "").unwrap();
     let mut lock = Lock::take(root.path()).unwrap();
-    assert!(matches!(initialise(root.path(), &mut lock, None, None), Ok(Initialised::New(_))));
+    assert_matches!(initialise(root.path(), &mut lock, None, None), Ok(Initialised::New(_)));
 }
 
 #[test]
@@ -88,7 +89,7 @@ fn a_locked_directory_is_refused_with_the_holder_until_the_lock_is_dropped() {
     let lock = Lock::take(root.path()).unwrap();
     // `flock` treats a second open file description like a second process.
     let second = Lock::take(root.path());
-    assert!(matches!(second, Err(DataDirError::InUse { .. })), "{second:?}");
+    assert_matches!(second, Err(DataDirError::InUse { .. }));
     drop(lock);
     Lock::take(root.path()).unwrap();
 }
@@ -97,9 +98,9 @@ fn a_locked_directory_is_refused_with_the_holder_until_the_lock_is_dropped() {
 fn a_missing_directory_is_not_initialised_by_looking_at_it() {
     let root = tempfile::tempdir().unwrap();
     let missing = root.path().join("nowhere");
-    assert!(matches!(read_identity(&missing), Err(DataDirError::NotADirectory { .. })));
-    assert!(matches!(Lock::take(&missing), Err(DataDirError::NotADirectory { .. })));
-    assert!(matches!(read_identity(root.path()), Err(DataDirError::NotInitialised { .. })));
+    assert_matches!(read_identity(&missing), Err(DataDirError::NotADirectory { .. }));
+    assert_matches!(Lock::take(&missing), Err(DataDirError::NotADirectory { .. }));
+    assert_matches!(read_identity(root.path()), Err(DataDirError::NotInitialised { .. }));
 }
 
 #[test]
@@ -110,7 +111,7 @@ fn no_single_file_can_be_removed_to_let_another_process_in() {
         initialise(root.path(), &mut lock, None, None).unwrap();
         fs::remove_file(root.path().join(name)).unwrap();
         let second = Lock::take(root.path());
-        assert!(matches!(second, Err(DataDirError::InUse { .. })), "without {name}: {second:?}");
+        assert_matches!(second, Err(DataDirError::InUse { .. }), "without {name}: {second:?}");
     }
 }
 
@@ -156,7 +157,7 @@ fn a_new_directory_inside_a_data_directory_or_a_drive_is_rejected() {
         fs::write(outer.join(marker), "").unwrap();
         std::os::unix::fs::symlink(&cohorts, &link).unwrap();
         for dir in [&outer.join("new"), &cohorts, &cohorts.join("a/b"), &link, &link.join("a")] {
-            assert!(matches!(create_directory(dir), Err(DataDirError::Nested { .. })), "{dir:?}");
+            assert_matches!(create_directory(dir), Err(DataDirError::Nested { .. }), "{dir:?}");
         }
         assert_eq!(fs::read_dir(&cohorts).unwrap().count(), 0);
         create_directory(&outer.join("../beside")).unwrap();

@@ -10,6 +10,7 @@ use skein_client::{
     Batch, Client, Config, Error, Patch, Query, ScanOptions, Table, TransactionOptions, UploadOptions, Value,
     WatchOptions, json,
 };
+use std::assert_matches;
 use std::collections::BTreeSet;
 use std::time::Duration;
 use tokio::io::AsyncWriteExt as _;
@@ -175,7 +176,7 @@ fn a_client_follows_rows_that_move_and_finds_the_cell_again_by_its_topology_file
     let mut nobody = Config::new([contact]);
     nobody.deadline = Duration::from_millis(500);
     let error = runtime.block_on(Client::connect(nobody)).unwrap_err();
-    assert!(matches!(error, Error::Unavailable { .. }), "{error}");
+    assert_matches!(error, Error::Unavailable { .. }, "{error}");
 }
 
 #[test]
@@ -214,7 +215,7 @@ fn a_client_adds_counts_reads_together_and_watches_though_a_peer_dies() {
         assert_eq!(rows[0].read_time, rows[1].read_time);
         let bound = Patch::Add { by: -201, min: Some(0), max: None, at: String::new(), create: false };
         let refused = client.patch(&table, "sum", &bound).await.unwrap_err();
-        assert!(matches!(refused, Error::ChangeRefused(_)), "{refused}");
+        assert_matches!(refused, Error::ChangeRefused(_), "{refused}");
         let batch = Batch::new().patch(&table, "sum", Patch::Merge("{\"all\": 1}".into()));
         client.commit(&batch).await.unwrap();
 
@@ -248,9 +249,7 @@ fn a_film_goes_up_while_its_leader_dies_and_a_query_reads_all_pages() {
         };
         let upload = client.upload(&table, "film", "video/mp4", reader, UploadOptions::default());
         tokio::join!(upload, feed).0.unwrap();
-        assert!(
-            matches!(client.get(&table, "film").await, Err(Error::Refused(it)) if it.kind == "too-large")
-        );
+        assert_matches!(client.get(&table, "film").await, Err(Error::Refused(it)) if it.kind == "too-large");
         let (mut download, mut bytes) =
             (client.download(&table, "film", None).await.unwrap().unwrap(), Vec::new());
         while let Some(piece) = download.next().await.unwrap() {

@@ -3,6 +3,7 @@
 use clap::Parser;
 use skein_bench::limits::hello::HelloServer;
 use skein_bench::{BenchArgs, BenchError};
+use std::assert_matches;
 
 #[derive(Parser)]
 struct Cli {
@@ -75,7 +76,7 @@ async fn without_a_server_the_run_ends_with_its_address() {
     let mut args = args(&["--workload", "put", "--ops", "20"]);
     args.urls = vec![format!("http://{address}")];
     let error = skein_bench::run(args).await.unwrap_err();
-    assert!(matches!(&error, BenchError::Connect { address: named, .. } if named == address), "{error}");
+    assert_matches!(&error, BenchError::Connect { address: named, .. } if named == address, "{error}");
 }
 
 #[tokio::test]
@@ -92,5 +93,5 @@ async fn a_run_in_which_every_request_fails_is_an_error() {
     let server = HelloServer::start("\"abc\"".into()).unwrap();
     let mut args = args(&["--direct", "--workload", "get", "--ops", "5", "--warmup", "0s"]);
     args.urls = vec![format!("http://{}", server.address())];
-    assert!(matches!(skein_bench::run(args).await, Err(BenchError::AllFailed)));
+    assert_matches!(skein_bench::run(args).await, Err(BenchError::AllFailed));
 }

@@ -8,6 +8,7 @@ use crate::state::{BootstrapId, catalog_hosts};
 use bytes::Bytes;
 use proptest::prelude::*;
 use skein_model::{ContentType, TableId, Value};
+use std::assert_matches;
 use std::collections::BTreeMap;
 
 /// The catalog content just after the bootstrap.
@@ -95,16 +96,16 @@ fn a_bootstrap_needs_valid_cohorts_and_hosts_with_different_directories() {
         replica.command(Command::Bootstrap(bootstrap)).unwrap_err()
     };
     let error = found(&mut replica, &|g| g.cohorts = vec![settled(&[1, 2])]);
-    assert!(matches!(error, Refusal::BadAtlas { .. }), "{error}");
+    assert_matches!(error, Refusal::BadAtlas { .. }, "{error}");
     let error = found(&mut replica, &|g| g.cohorts = Vec::new());
-    assert!(matches!(error, Refusal::BadAtlas { .. }), "{error}");
+    assert_matches!(error, Refusal::BadAtlas { .. }, "{error}");
     let error = found(&mut replica, &|g| g.cohorts = vec![settled(&[8])]);
     assert_eq!(error, Refusal::UnknownHosts { hosts: set(&[8]) });
     assert!(error.to_string().contains("--hail"), "{error}");
     let error = found(&mut replica, &|g| *g.members.get_mut(&HostId(2)).unwrap() = StoreId(101));
     assert_eq!(error, Refusal::StoreTaken { store: StoreId(101), host: HostId(1) });
     let error = found(&mut replica, &|g| g.schema = "table".into());
-    assert!(matches!(error, Refusal::BadSchema { .. }), "{error}");
+    assert_matches!(error, Refusal::BadSchema { .. }, "{error}");
     assert!(!replica.content.state.is_bootstrapped());
 }
 
@@ -178,7 +179,7 @@ fn a_schema_is_checked_and_counted() {
         now: Default::default(),
     };
     assert_eq!(replica.command(put("table a { id: 1; };", Some(0))).unwrap().version, 1);
-    assert!(matches!(replica.command(put("table", None)), Err(Refusal::BadSchema { .. })));
+    assert_matches!(replica.command(put("table", None)), Err(Refusal::BadSchema { .. }));
     let stale = Refusal::Stale { subject: Subject::Schema, current: 1, expected: 0 };
     assert_eq!(replica.command(put("", Some(0))), Err(stale));
     assert!(replica.content.state.schema.table("a").is_some());
@@ -209,7 +210,7 @@ fn a_key_is_written_and_removed_only_as_it_is_expected() {
     let second = replica.put_key("k", 2, KeyExpect::Version(first.version)).unwrap();
     assert!(first.version < second.version);
     let stale = replica.put_key("k", 3, KeyExpect::Version(first.version));
-    assert!(matches!(stale, Err(Refusal::Stale { current, .. }) if current == second.version));
+    assert_matches!(stale, Err(Refusal::Stale { current, .. }) if current == second.version);
     let gone = replica.command(delete(KeyExpect::Version(second.version))).unwrap();
     assert_eq!((gone.version, gone.changed), (0, true));
     assert!(replica.put_key("k", 3, KeyExpect::Absent).unwrap().version > second.version);
@@ -228,7 +229,7 @@ fn lengths_of_keys_and_values_are_limited_with_the_limit_named() {
     assert!(error.to_string().contains("65536"), "{error}");
     let value = Value { content_type: ContentType::Other("x".repeat(257).into()), bytes: Bytes::new() };
     let long = Command::PutKey { key: "k".into(), value, expect: KeyExpect::Anything };
-    assert!(matches!(replica.command(long), Err(Refusal::ContentTypeTooLong { bytes: 257 })));
+    assert_matches!(replica.command(long), Err(Refusal::ContentTypeTooLong { bytes: 257 }));
 }
 
 #[test]
@@ -270,7 +271,7 @@ fn a_request_that_may_have_been_forgotten_is_refused() {
     for i in 0..REMEMBERED_MAX {
         replica.put_key(&format!("{}", i % 10), 1, KeyExpect::Anything).unwrap();
     }
-    assert!(matches!(replica.request(&request), Err(Refusal::TooOld { after: 1, .. })));
+    assert_matches!(replica.request(&request), Err(Refusal::TooOld { after: 1, .. }));
     // Resend the command as a new request, as a sender with an up-to-date catalog would.
     replica.request(&Request { id: 100, after: replica.index, ..request }).unwrap();
 }
@@ -284,7 +285,7 @@ fn a_request_that_was_refused_when_sent_again_is_not_carried_out_when_its_first_
     let again = Request { again: true, ..first.clone() };
     replica.index += 1;
     let refused = replica.content.apply(replica.index, &again);
-    assert!(matches!(refused, Err(Refusal::Exists { .. })));
+    assert_matches!(refused, Err(Refusal::Exists { .. }));
     let delete = Command::DeleteKey { key: "k".into(), expect: KeyExpect::Present };
     replica.command(delete).unwrap();
     assert_eq!(replica.request(&first), Err(Refusal::Withdrawn));

@@ -4,6 +4,7 @@ use super::*;
 use crate::{Bootstrap, BootstrapId, Command, KeyExpect};
 use skein_model::{Cohort, ContentType, HostId, StoreId, Value};
 use skein_storage::disk::MemDisk;
+use std::assert_matches;
 use std::collections::{BTreeMap, BTreeSet};
 
 fn entry(index: u64, command: Option<Command>) -> CommittedEntry {
@@ -105,14 +106,14 @@ async fn a_damaged_snapshot_is_refused_and_changes_nothing() {
     let mut staged = machine.stage().await.unwrap();
     staged.write(Bytes::from_static(&[7; 40])).await.unwrap();
     let refused = machine.promote(staged, Bytes::new()).await;
-    assert!(matches!(refused, Err(MachineError::Refused(_))));
+    assert_matches!(refused, Err(MachineError::Refused(_)));
     assert!(machine.state().borrow().is_bootstrapped());
     let mut staged = machine.stage().await.unwrap();
     let chunk = Bytes::from(vec![0; 1 << 20]);
     for _ in 0..64 {
         staged.write(chunk.clone()).await.unwrap();
     }
-    assert!(matches!(staged.write(chunk).await, Err(MachineError::Refused(_))));
+    assert_matches!(staged.write(chunk).await, Err(MachineError::Refused(_)));
 }
 
 #[tokio::test]
@@ -121,7 +122,7 @@ async fn a_full_disk_is_told_as_such_and_nothing_is_lost() {
     let machine = reopened(&disk);
     machine.apply(&[entry(1, Some(bootstrap()))]).await.unwrap();
     disk.set_capacity(8);
-    assert!(matches!(machine.checkpoint().await, Err(MachineError::Full(_))));
+    assert_matches!(machine.checkpoint().await, Err(MachineError::Full(_)));
     disk.set_capacity(1 << 20);
     machine.checkpoint().await.unwrap();
     assert_eq!(machine.durable_position(), 2);

@@ -4,6 +4,7 @@ use super::world::{World, settled, soon, within};
 use skein_catalog::{CatalogError, Command, Refusal};
 use skein_model::{HostId, StoreId};
 use skein_storage::disk::Disk;
+use std::assert_matches;
 
 #[tokio::test(start_paused = true)]
 async fn a_peer_founds_its_own_cell_and_it_survives_a_crash() {
@@ -67,7 +68,7 @@ async fn hosts_that_cannot_be_reached_are_no_members_and_nothing_is_founded_with
     let error = world.at(1).put_atlas(None, vec![settled(&[1, 2, 3])], None, soon()).await.unwrap_err();
     assert_eq!(error, CatalogError::Refused(Refusal::UnknownHosts { hosts: [HostId(3)].into() }));
     let error = world.at(1).put_atlas(None, vec![settled(&[7])], None, soon()).await.unwrap_err();
-    assert!(matches!(error, CatalogError::NoFounder { host: HostId(7), .. }), "{error}");
+    assert_matches!(error, CatalogError::NoFounder { host: HostId(7), .. }, "{error}");
     assert!(!world.state(1).is_bootstrapped());
     // The failed attempt has released all promises.
     world.at(2).put_atlas(None, vec![settled(&[2])], None, within(1)).await.unwrap();
@@ -78,7 +79,7 @@ async fn whoever_was_turned_away_by_a_cell_founds_no_other_one_under_its_id() {
     let world = World::of(&[1]).await;
     world.net.turn_away(1);
     let error = world.at(1).put_atlas(None, vec![settled(&[1])], None, soon()).await.unwrap_err();
-    assert!(matches!(error, CatalogError::NotAdmitted { .. }), "{error}");
+    assert_matches!(error, CatalogError::NotAdmitted { .. }, "{error}");
     assert!(!world.state(1).is_bootstrapped());
 }
 
@@ -89,7 +90,7 @@ async fn nothing_but_an_atlas_founds_a_cell() {
     let error = world.at(1).change(schema, soon()).await.unwrap_err();
     assert_eq!(error, CatalogError::Refused(Refusal::NotBootstrapped));
     let stale = world.at(1).put_atlas(None, vec![settled(&[1])], Some(3), soon()).await.unwrap_err();
-    assert!(matches!(stale, CatalogError::Refused(Refusal::Stale { current: 0, .. })), "{stale}");
+    assert_matches!(stale, CatalogError::Refused(Refusal::Stale { current: 0, .. }), "{stale}");
 }
 
 #[tokio::test(start_paused = true)]

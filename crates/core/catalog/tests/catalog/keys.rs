@@ -2,6 +2,7 @@
 
 use super::world::{World, settled, soon, value, within};
 use skein_catalog::{CatalogError, Command, Freshness, KeyExpect, Refusal};
+use std::assert_matches;
 use std::time::Duration;
 
 /// Starts peers 1, 2 and 3, of which only peer 1 is a catalog member.
@@ -92,12 +93,12 @@ async fn a_change_whose_answer_never_comes_is_unknown_and_one_never_sent_is_not(
     let world = one_member().await;
     world.net.cut_one_way(1, 2);
     let error = world.at(2).put_key("k", value("1"), KeyExpect::Absent, within(3)).await.unwrap_err();
-    assert!(matches!(error, CatalogError::Unknown { .. }), "{error:?}");
+    assert_matches!(error, CatalogError::Unknown { .. });
     world.net.heal();
     assert!(world.at(2).get_key("k", Freshness::Linearizable, soon()).await.unwrap().is_some());
     world.net.cut(1, &[2, 3]);
     let error = world.at(2).put_key("l", value("1"), KeyExpect::Absent, within(3)).await.unwrap_err();
-    assert!(matches!(error, CatalogError::NotLed { .. }), "{error:?}");
+    assert_matches!(error, CatalogError::NotLed { .. });
     world.net.heal();
     assert_eq!(world.at(2).get_key("l", Freshness::Linearizable, soon()).await, Ok(None));
 }
@@ -141,5 +142,5 @@ async fn a_cut_off_peer_that_keeps_the_catalog_reads_what_it_has() {
     world.net.cut(1, &[2, 3]);
     assert!(world.at(1).get_key("k", Freshness::Local, within(1)).await.unwrap().is_some());
     let error = world.at(2).get_key("k", Freshness::Local, within(2)).await.unwrap_err();
-    assert!(matches!(error, CatalogError::NotLed { .. }), "{error}");
+    assert_matches!(error, CatalogError::NotLed { .. }, "{error}");
 }

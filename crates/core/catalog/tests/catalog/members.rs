@@ -5,6 +5,7 @@ use super::world::{World, settled, soon, value, within};
 use skein_catalog::supervisor::Report;
 use skein_catalog::{CatalogError, Command, Freshness, KeyExpect, Refusal};
 use skein_model::{HostId, StoreId};
+use std::assert_matches;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -163,10 +164,10 @@ async fn a_cut_off_leader_reads_and_changes_nothing_and_learns_of_the_rest_later
             world.at(others[0]).put_key("k", value("2"), KeyExpect::Version(first.version), soon()).await;
         let second = second.unwrap();
         let stale = world.at(leader).get_key("k", Freshness::Linearizable, within(3)).await;
-        assert!(matches!(stale, Err(CatalogError::NotLed { .. })), "{stale:?}");
+        assert_matches!(stale, Err(CatalogError::NotLed { .. }));
         let put =
             world.at(leader).put_key("k", value("3"), KeyExpect::Version(first.version), within(3)).await;
-        assert!(matches!(put, Err(CatalogError::Unknown { .. } | CatalogError::NotLed { .. })), "{put:?}");
+        assert_matches!(put, Err(CatalogError::Unknown { .. } | CatalogError::NotLed { .. }));
         world.net.heal();
         let entry = world.at(leader).get_key("k", Freshness::Linearizable, soon()).await.unwrap().unwrap();
         assert_eq!((entry.version, entry.value), (second.version, value("2")));
@@ -236,7 +237,7 @@ async fn a_member_with_an_empty_disk_is_no_voter_until_it_is_forgotten_and_joins
     world.start(3, World::fresh(303)).await;
     let join = || Command::Join { host: HostId(3), store: StoreId(303) };
     let refused = world.at(3).change(join(), soon()).await;
-    assert!(matches!(refused, Err(CatalogError::Refused(Refusal::OtherStore { .. }))), "{refused:?}");
+    assert_matches!(refused, Err(CatalogError::Refused(Refusal::OtherStore { .. })));
     tokio::time::sleep(Duration::from_secs(5)).await;
     assert_eq!(world.at(3).info().voters.len(), 0);
     world.at(1).change(Command::Forget { host: HostId(3) }, soon()).await.unwrap();

@@ -6,6 +6,7 @@ use bytes::Bytes;
 use skein_cell::{Cell, RequestError, TxOutcome, TxStatus};
 use skein_cohort::two_phase::{Begin, Stage, TxState};
 use skein_model::{Expect, Refusal, RowOp, Transaction, TxClock, TxId, Value, WriteOp, row_hash};
+use std::assert_matches;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
@@ -92,7 +93,7 @@ async fn a_batch_is_written_at_one_time_in_all_cohorts_or_refused_in_all() {
     }
     // A hold writes nothing and allows the other operations to succeed.
     let good = Transaction { condition: Some(later), ..batch(peers.cell(3), ops) };
-    assert!(matches!(peers.cell(3).write(good, soon()).await.unwrap(), TxOutcome::Committed(_)));
+    assert_matches!(peers.cell(3).write(good, soon()).await.unwrap(), TxOutcome::Committed(_));
     assert_eq!(read(peers.cell(1), &keys[3]).await.unwrap(), (time, 7));
     peers.stop().await;
 }
@@ -115,11 +116,11 @@ async fn a_transaction_is_known_by_its_id_on_every_peer_and_an_id_is_good_for_on
         }
         let other = Transaction { ops: vec![update(&keys[0], "2"), update(&keys[1], "3")], ..tx.clone() };
         let reused = peers.cell(2).write(other, soon()).await;
-        assert!(matches!(reused, Err(RequestError::IdReused { .. })), "{reused:?}");
+        assert_matches!(reused, Err(RequestError::IdReused { .. }));
         // Reusing the ID is also rejected if the second batch involves only one cohort.
         let other = Transaction { ops: vec![update(&keys[0], "2")], ..tx };
         let reused = peers.cell(2).write(other, soon()).await;
-        assert!(matches!(reused, Err(RequestError::IdReused { .. })), "{reused:?}");
+        assert_matches!(reused, Err(RequestError::IdReused { .. }));
         // Querying the status of an unknown transaction aborts it permanently.
         let unknown = TxId::from_be_bytes(&[0xCD, number]);
         assert_eq!(peers.cell(2).tx_status(unknown.clone(), soon()).await.unwrap(), TxStatus::Aborted);
@@ -246,7 +247,7 @@ async fn prepare(peers: &Peers, tx: Transaction, attempt: u32, stage: Option<Sta
     let (_, cohort) = replicas.iter().find(|it| it.0 == state.cohorts[position].group).unwrap();
     let begin = Begin { tx, fingerprint: 0, attempt, division: state.division, stage };
     let response = cohort.begin(begin, Duration::from_secs(10), soon()).await;
-    assert!(matches!(response, Ok(TxState::Prepared { .. })), "{response:?}");
+    assert_matches!(response, Ok(TxState::Prepared { .. }));
 }
 
 /// Starts one peer that leads four cohorts.

@@ -13,6 +13,7 @@ use skein_model::{CellId, HostId};
 use skein_storage::disk::Disk;
 use skein_storage::drives::{Drives, MemDrives, Mounts};
 use skein_storage::log::{Log, LogError, LogOptions};
+use std::assert_matches;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst};
 use std::sync::{Arc, Mutex};
@@ -239,14 +240,14 @@ async fn a_drive_that_is_missing_old_or_foreign_starts_no_replica_and_swapped_on
         let cell = start(&image).await;
         assert!((1..20).contains(&writable(&cell).await));
         assert_eq!(cell.monitor().replicas().len(), 1);
-        assert!(matches!(cell.monitor().readiness(), Readiness::NotReady(it) if it.contains(why)), "{why}");
+        assert_matches!(cell.monitor().readiness(), Readiness::NotReady(it) if it.contains(why), "{why}");
         assert!(
             cell.alerts()
                 .list()
                 .iter()
                 .any(|it| it.kind == AlertKind::DriveFailed && it.detail.contains(why))
         );
-        assert!(matches!(change(&cell, &[], &["/b"]).await, Err(DriveChangeError::NoPlace(_))));
+        assert_matches!(change(&cell, &[], &["/b"]).await, Err(DriveChangeError::NoPlace(_)));
         stop(cell).await;
     }
 
@@ -314,7 +315,7 @@ async fn a_dead_data_directory_costs_only_its_own_replicas() {
     assert!(recover(&image, &[]).err().unwrap().contains("--without /c"));
     let cell = start(&recover(&image, &["/c"]).unwrap()).await;
     assert!((1..20).contains(&writable(&cell).await));
-    assert!(matches!(cell.monitor().readiness(), Readiness::NotReady(it) if it.contains("a lost drive")));
+    assert_matches!(cell.monitor().readiness(), Readiness::NotReady(it) if it.contains("a lost drive"));
     assert_eq!(cell.monitor().replicas().len(), 1, "the lost replica does not start empty");
     stop(cell).await;
 }

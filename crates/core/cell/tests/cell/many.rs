@@ -4,6 +4,7 @@
 use crate::peers::{Peers, TABLE, hosts, key, now, soon};
 use skein_cell::{MemoryBudget, PutAtlasError, Readiness, RequestError, TxOutcome};
 use skein_model::{TxClock, row_hash};
+use std::assert_matches;
 use std::time::Duration;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -12,7 +13,7 @@ async fn a_first_atlas_put_on_one_peer_is_served_by_all() {
     peers.start_all(3).await;
     let reader = peers.cell(3).clone();
     // Until an atlas is set, no peer serves rows, and every peer reports that it is not ready.
-    assert!(matches!(reader.monitor().readiness(), Readiness::NotReady(why) if why.contains("atlas")));
+    assert_matches!(reader.monitor().readiness(), Readiness::NotReady(why) if why.contains("atlas"));
     peers.put_atlas(2, &[&[1, 2, 3]]).await;
     let time = peers.put(1, "apple", "1").await;
     for host in [1, 2, 3] {
@@ -120,7 +121,7 @@ async fn a_scan_over_four_cohorts_is_one_snapshot_in_key_order() {
         assert_eq!(all, wanted, "{nslices} slices");
     }
     let rows: Vec<String> = (0..10).map(key).collect();
-    assert!(matches!(peers.put_many(1, &rows).await, Ok(TxOutcome::Committed(_))));
+    assert_matches!(peers.put_many(1, &rows).await, Ok(TxOutcome::Committed(_)));
     peers.stop().await;
 }
 
@@ -210,7 +211,7 @@ async fn a_host_that_comes_back_with_an_empty_disk_is_refused_until_it_is_forgot
     peers.start(3).await;
     // The other peers reject this peer's connections, so it cannot serve requests.
     tokio::time::sleep(Duration::from_secs(2)).await;
-    assert!(matches!(peers.cell(3).monitor().readiness(), Readiness::NotReady(_)));
+    assert_matches!(peers.cell(3).monitor().readiness(), Readiness::NotReady(_));
     peers.cell(1).admin().forget(skein_model::HostId(3), soon()).await.unwrap();
     peers.until("it is let in", |peers| peers.cell(3).monitor().readiness() == Readiness::Ready).await;
     assert_eq!(peers.get(3, "a").await, Some((time, "kept".into())));
@@ -269,12 +270,9 @@ async fn an_atlas_with_a_host_that_nobody_knows_or_another_version_is_refused() 
     let mut peers = Peers::new();
     peers.start_solo(1).await;
     let refused = peers.cell(1).admin().put_atlas(hosts(&[&[1, 2, 9]]), None, soon()).await;
-    assert!(
-        matches!(&refused, Err(PutAtlasError::Catalog(why)) if why.to_string().contains("--hail")),
-        "{refused:?}"
-    );
+    assert_matches!(&refused, Err(PutAtlasError::Catalog(why)) if why.to_string().contains("--hail"));
     let stale = peers.cell(1).admin().put_atlas(hosts(&[&[1]]), Some(7), soon()).await;
-    assert!(matches!(stale, Err(PutAtlasError::Stale { current: 1, expected: 7 })), "{stale:?}");
+    assert_matches!(stale, Err(PutAtlasError::Stale { current: 1, expected: 7 }));
     peers.put(1, "still", "served").await;
     peers.stop().await;
 }
@@ -312,7 +310,7 @@ async fn what_other_peers_forward_counts_against_the_memory_for_requests() {
     peers.put(2, "row", "1").await;
     memory.set_limit(0);
     let refused = peers.put_many(2, &["row".into()]).await;
-    assert!(matches!(refused, Err(RequestError::Overloaded { .. })), "{refused:?}");
+    assert_matches!(refused, Err(RequestError::Overloaded { .. }));
     memory.set_limit(64 << 20);
     peers.put(2, "row", "2").await;
     peers.until("all memory is given back", |_| memory.used() == 0).await;
@@ -379,7 +377,7 @@ async fn a_timestamp_from_a_cohort_that_is_ahead_is_valid_on_every_peer_and_in_e
     assert_eq!(read(issued).await.unwrap().read_time, issued);
     assert!(issued < peers.put(2, &behind, "3").await);
     let error = read(TxClock(issued.0 + HOUR as u64)).await.unwrap_err();
-    assert!(matches!(error, RequestError::FutureTime(future) if issued <= future.now), "{error:?}");
+    assert_matches!(error, RequestError::FutureTime(future) if issued <= future.now);
     peers.stop().await;
 }
 

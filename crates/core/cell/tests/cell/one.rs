@@ -15,6 +15,7 @@ use skein_storage::disk::MemDisk;
 use skein_storage::drives::RealDrives;
 use skein_storage::engine::EngineOptions;
 use skein_storage::log::{Log, LogOptions};
+use std::assert_matches;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -271,10 +272,10 @@ async fn a_time_too_far_ahead_is_refused_and_changes_nothing() {
     let cell = Cell::open(options(dir.path(), &Wall::new())).await.unwrap();
     let far = TxClock(START + 10_000_000);
     let error = cell.read(T, Bytes::from_static(b"k"), Some(far), soon()).await.unwrap_err();
-    assert!(matches!(error, RequestError::FutureTime(_)), "{error:?}");
+    assert_matches!(error, RequestError::FutureTime(_));
     let mut tx = put(&cell, "k", "1");
     tx.condition = Some(far);
-    assert!(matches!(cell.write(tx, soon()).await, Err(RequestError::FutureTime(_))));
+    assert_matches!(cell.write(tx, soon()).await, Err(RequestError::FutureTime(_)));
     assert!(commit(&cell, put(&cell, "k", "1")).await < far);
 }
 
@@ -308,29 +309,29 @@ async fn a_repeated_transaction_is_written_once_and_another_under_its_id_is_refu
     assert_eq!(commit(&cell, tx.clone()).await, time);
     assert_eq!(scan(&cell, Pick::Between, None).await.len(), 1);
     tx.ops[0].op = WriteOp::Delete;
-    assert!(matches!(cell.write(tx, soon()).await, Err(RequestError::IdReused { .. })));
+    assert_matches!(cell.write(tx, soon()).await, Err(RequestError::IdReused { .. }));
 }
 
 #[tokio::test]
 async fn a_host_without_an_atlas_answers_nothing_until_it_is_given_one() {
     let dir = tempfile::tempdir().unwrap();
     let cell = Cell::open(CellOptions { solo: false, ..options(dir.path(), &Wall::new()) }).await.unwrap();
-    assert!(matches!(cell.monitor().readiness(), Readiness::NotReady(_)));
+    assert_matches!(cell.monitor().readiness(), Readiness::NotReady(_));
     let at_once = Instant::now();
     let read = cell.read(T, Bytes::from_static(b"k"), None, at_once).await;
     assert_eq!(read, Err(RequestError::NoAtlas));
     let others = Atlas::parse_targets(br#"[{"hosts":["0x8"]}]"#).unwrap();
     let refused = cell.admin().put_atlas(others, None, soon()).await;
     let named = |detail: &str| detail.contains("0x0000000000000008") && detail.contains("--hail");
-    assert!(matches!(&refused, Err(PutAtlasError::Unsupported { detail }) if named(detail)), "{refused:?}");
+    assert_matches!(&refused, Err(PutAtlasError::Unsupported { detail }) if named(detail));
     assert!(cell.atlas().is_empty());
     let waiting = cell.clone();
     let read = tokio::spawn(async move { waiting.read(T, Bytes::from_static(b"k"), None, soon()).await });
     let this = Atlas::parse_targets(br#"[{"hosts":["0x7"]}]"#).unwrap();
-    assert!(matches!(
+    assert_matches!(
         cell.admin().put_atlas(this.clone(), Some(5), soon()).await,
         Err(PutAtlasError::Stale { current: 0, expected: 5 })
-    ));
+    );
     assert_eq!(cell.admin().put_atlas(this, Some(0), soon()).await.unwrap(), 1);
     assert_eq!(read.await.unwrap().unwrap().value, None);
     assert_eq!(cell.monitor().readiness(), Readiness::Ready);
@@ -378,7 +379,7 @@ async fn a_scan_and_a_watch_of_a_cohort_that_is_here_and_has_no_leader_end_in_ti
         let watch = tokio::time::timeout(patience, cell.watch(request, in_five_seconds())).await;
         assert!(watch.unwrap().is_err(), "{since:?}");
     }
-    assert!(matches!(cell.monitor().readiness(), Readiness::NotReady(_)));
+    assert_matches!(cell.monitor().readiness(), Readiness::NotReady(_));
     hangs.store(false, Ordering::SeqCst);
     tokio::time::resume();
     close(cell).await;
@@ -456,7 +457,7 @@ async fn a_condition_on_a_version_whose_deletion_is_forgotten_is_stale_all_the_s
     let mut late = put(&cell, "never", "2");
     late.condition = Some(seen);
     let refused = cell.write(late, soon()).await.unwrap();
-    assert!(matches!(refused, TxOutcome::Refused(Refusal::Stale { .. })), "{refused:?}");
+    assert_matches!(refused, TxOutcome::Refused(Refusal::Stale { .. }));
     let mut fresh = put(&cell, "never", "2");
     fresh.condition = Some(TxClock::ZERO);
     commit(&cell, fresh).await;

@@ -5,6 +5,7 @@ use crate::peers::{Peers, TABLE, key, soon, whole_table};
 use bytes::Bytes;
 use skein_cell::{Cell, CopyRate, RequestError, TxOutcome, TxStatus};
 use skein_model::{Cohort, ContentType, HostId, RowOp, Transaction, TxClock, TxId, Value, WriteOp};
+use std::assert_matches;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -227,7 +228,7 @@ async fn resharding_outpaces_a_writer_that_appends_large_batches() {
         }
         let keys = Vec::from_iter((rows..rows + BATCH_ROWS).map(key));
         let outcome = cell.write(Peers::update(cell, &keys, &value), soon()).await;
-        assert!(matches!(outcome, Ok(TxOutcome::Committed(_))), "{outcome:?}");
+        assert_matches!(outcome, Ok(TxOutcome::Committed(_)));
         rows += BATCH_ROWS;
     }
     assert_eq!(scanned(cell, None).await.unwrap(), rows);

@@ -3,6 +3,7 @@ use crate::wire::DecodeError;
 use proptest::prelude::*;
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::{RngExt, SeedableRng};
+use std::assert_matches;
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -120,8 +121,9 @@ fn the_owner_is_told_of_every_change_in_order() {
     world.pass(60 * SECOND);
     let changes = world.peers[3].take_changes();
     let states: Vec<State> = changes.iter().map(|it| it.state).collect();
-    assert!(
-        matches!(states[..], [State::Suspected, State::Avoided { .. }, State::Trying, State::Healthy]),
+    assert_matches!(
+        states[..],
+        [State::Suspected, State::Avoided { .. }, State::Trying, State::Healthy],
         "{states:?}"
     );
     assert!(changes.iter().all(|it| it.host == HostId(4)));
@@ -260,7 +262,7 @@ fn nobody_refutes_for_another_or_accuses_itself() {
     }
     for bad in [item(50, Notice::Refuted, 7), item(9, Notice::Accused, 0)] {
         let result = health.delivered(HostId(9), &encode_items(&[bad]), Time(2));
-        assert!(matches!(result, Err(Refused::Implausible(_))));
+        assert_matches!(result, Err(Refused::Implausible(_)));
     }
     assert_eq!((health.state(HostId(50)), health.counters().implausible), (State::Suspected, 2));
 }
@@ -303,10 +305,7 @@ fn what_is_no_notice_is_refused() {
     let mut health = lone();
     let good = encode_items(&[item(50, Notice::Accused, 0)]);
     for cut in 0..good.len() {
-        assert!(matches!(
-            health.delivered(HostId(9), &good.slice(..cut), Time(1)),
-            Err(Refused::Malformed(_))
-        ));
+        assert_matches!(health.delivered(HostId(9), &good.slice(..cut), Time(1)), Err(Refused::Malformed(_)));
     }
     let many = encode_items(&vec![item(50, Notice::Accused, 0); ITEMS_MAX + 1]);
     let result = health.delivered(HostId(9), &many, Time(1));

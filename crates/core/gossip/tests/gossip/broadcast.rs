@@ -8,6 +8,7 @@ use skein_gossip::broadcast::{
     BroadcastConfig, BroadcastEvent, BroadcastMessage, Channel, Gossip, Have, Keying, Mark, MessageId,
     PAYLOAD_BYTES_MAX, Short, Span, Start,
 };
+use std::assert_matches;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -335,7 +336,7 @@ fn bytes_that_are_no_message_are_refused_and_counted() {
     let neighbour = world.neighbours(0)[0];
     for bytes in [&b"\x20"[..], b"\x22", b"\x2F", b"\x26\x01\x02\x03\x04\x01\x01", b"\x20\x0F\x01"] {
         let done = world.inject(neighbour, 0, Bytes::copy_from_slice(bytes));
-        assert!(matches!(done, Err(Refused::Malformed(_))), "{bytes:?}");
+        assert_matches!(done, Err(Refused::Malformed(_)), "{bytes:?}");
     }
     assert_eq!(world.nodes[0].broadcast.counters().malformed, 5);
 }

@@ -7,6 +7,7 @@ use skein_gossip::membership::{MembershipMessage, WalkGoal};
 use skein_gossip::node::{GossipConfig, Remembered};
 use skein_gossip::{Addr, Effect, GossipNode, Input, Outbox, Peer, Refused, Time, Unreachable};
 use skein_model::HostId;
+use std::assert_matches;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -192,7 +193,7 @@ fn a_joiner_under_a_neighbours_name_or_address_is_refused_and_costs_no_link() {
             MembershipMessage::Walk { want: WalkGoal::Two, hops: 0, joiner },
             MembershipMessage::Spread { hops: 0, joiner },
         ] {
-            assert!(matches!(victim.hears(LIAR, &message), Err(Refused::Implausible(_))), "{message:?}");
+            assert_matches!(victim.hears(LIAR, &message), Err(Refused::Implausible(_)), "{message:?}");
         }
     }
     assert_eq!(victim.neighbours(), before);

@@ -8,6 +8,7 @@ use one::{ACTIVE, One, known};
 use skein_gossip::membership::{self, ADDRS_MAX, MembershipMessage, WalkGoal};
 use skein_gossip::{Addr, Effect, GossipNode, Input, Outbox, Peer, Time, Unreachable};
 use skein_model::HostId;
+use std::assert_matches;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,7 +17,7 @@ use std::time::Duration;
 fn the_first_who_join_become_neighbours_and_are_introduced_to_each_other() {
     let (mut one, _) = One::knowing([]);
     let (_, sent) = one.hears(2, &MembershipMessage::Join);
-    assert!(matches!(&sent[..], [(to, MembershipMessage::Link { .. })] if *to == peer(2).addr));
+    assert_matches!(&sent[..], [(to, MembershipMessage::Link { .. })] if *to == peer(2).addr);
     let (_, sent) = one.hears(3, &MembershipMessage::Join);
     assert!(sent.iter().any(|(to, it)| *to == peer(3).addr && matches!(it, MembershipMessage::Link { .. })));
     let searches = sent.iter().filter(|(to, it)| {
@@ -219,7 +220,7 @@ fn everybody_on_the_way_of_a_shuffle_learns_of_its_origin() {
     let mut one = One::settled();
     let origin = peer(50).addr;
     let sent = one.hears(2, &MembershipMessage::Shuffle { hops: 3, count: 8, origin }).1;
-    assert!(matches!(sent[..], [(_, MembershipMessage::Shuffle { hops: 2, .. })]), "{sent:?}");
+    assert_matches!(sent[..], [(_, MembershipMessage::Shuffle { hops: 2, .. })], "{sent:?}");
     assert!(one.contacts().contains(&origin));
 }
 

@@ -15,6 +15,7 @@ mod trace;
 use super::*;
 use crate::types::{LeaderId, Payload};
 use cluster::{Cluster, member, replicas};
+use std::assert_matches;
 
 /// The seeds to run: `SKEIN_SEEDS` of them (a few by default), starting at `SKEIN_SEED`.
 fn seeds(few: u64) -> std::ops::Range<u64> {
@@ -102,8 +103,8 @@ fn a_replica_that_has_something_else_where_all_is_committed_stops() {
     let entries = vec![entry(2, 1), entry(2, 2)];
     let previous = Some(entry(1, 0).id);
     core.receive(member(2), Message::Append { term: 2, stamp: 1, committed: 0, previous, entries }, now);
-    assert!(matches!(core.next_effect(), Some(Effect::SaveVote(_))));
-    assert!(matches!(core.next_effect(), Some(Effect::Diverged(_))));
+    assert_matches!(core.next_effect(), Some(Effect::SaveVote(_)));
+    assert_matches!(core.next_effect(), Some(Effect::Diverged(_)));
 }
 
 #[test]
@@ -143,7 +144,7 @@ fn entries_that_contradict_purged_ones_stop_the_replica() {
     let entries =
         vec![LogEntry::new(LogId { leader: LeaderId { term: 3, node: 2 }, index: 10 }, Payload::Blank)];
     core.receive(member(2), Message::Append { term: 3, stamp: 1, committed: 0, previous, entries }, now);
-    assert!(matches!(core.next_effect(), Some(Effect::Diverged(_))));
+    assert_matches!(core.next_effect(), Some(Effect::Diverged(_)));
     assert_eq!(core.next_effect(), None, "nothing is acknowledged");
 }
 
@@ -153,7 +154,7 @@ fn a_snapshot_that_lacks_committed_entries_stops_the_replica() {
     core.check_snapshot(&Lineage::of_terms(&[(1, 10), (2, 7), (3, 1000)]));
     assert_eq!(core.next_effect(), None);
     core.check_snapshot(&Lineage::of_terms(&[(1, 10), (2, 4), (3, 1000)]));
-    assert!(matches!(core.next_effect(), Some(Effect::Diverged(_))));
+    assert_matches!(core.next_effect(), Some(Effect::Diverged(_)));
 }
 
 #[test]

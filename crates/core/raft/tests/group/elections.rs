@@ -3,6 +3,7 @@
 use crate::cluster::{Cluster, seeds, story};
 use skein_model::HostId;
 use skein_raft::{CommitWait, GroupError};
+use std::assert_matches;
 use std::time::Duration;
 
 #[test]
@@ -44,7 +45,7 @@ fn a_leader_cut_off_has_lost_its_lease_before_another_leads() {
             assert!(!cluster.group(old).lease_valid(term));
             let group = cluster.group(old).clone();
             let read = cluster.while_stepping(async move { group.read_barrier().await }).await;
-            assert!(matches!(read, Err(GroupError::NoQuorum(_) | GroupError::NotLeader { .. })), "{read:?}");
+            assert_matches!(read, Err(GroupError::NoQuorum(_) | GroupError::NotLeader { .. }));
             cluster.write(5).await;
             cluster.net.heal();
             cluster.until("the old one has heard", |c| c.group(old).role().borrow().term != term).await;
@@ -139,7 +140,7 @@ fn a_transfer_to_an_unresponsive_replica_is_rejected_and_the_leader_continues() 
         }
         let (group, to) = (cluster.group(old).clone(), cluster.replica(next.0).store);
         let outcome = cluster.while_stepping(async move { group.transfer(to).await }).await;
-        assert!(matches!(outcome, Err(GroupError::Membership(_))), "{outcome:?}");
+        assert_matches!(outcome, Err(GroupError::Membership(_)));
         assert_eq!(cluster.leader().await, old);
         cluster.write(10).await;
         cluster.net.heal();
@@ -190,7 +191,7 @@ fn a_leader_whose_disk_hangs_is_not_needed_by_the_others_and_does_not_get_leader
         assert_eq!(cluster.leader().await, transferee);
         let (group, store) = (cluster.group(transferee).clone(), cluster.replica(old.0).store);
         let back = cluster.while_stepping(async move { group.transfer(store).await }).await;
-        assert!(matches!(back, Err(GroupError::Membership(_))), "{back:?}");
+        assert_matches!(back, Err(GroupError::Membership(_)));
         cluster.write(5).await;
         assert_eq!(cluster.leader().await, transferee);
 

@@ -3,6 +3,7 @@
 use crate::cluster::{Cluster, GROUP, seeds, story};
 use skein_model::HostId;
 use skein_raft::{GroupError, Reconcile, may_remove};
+use std::assert_matches;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -146,7 +147,7 @@ fn who_retires_is_not_made_a_member_and_gets_leave_to_end_only_where_it_is_none(
         for _ in 0..5 {
             let (group, wanted) = (group.clone(), all.clone());
             let step = cluster.while_stepping(async move { group.reconcile(&wanted).await }).await;
-            assert!(matches!(step, Ok(Reconcile::Waiting(_))), "{step:?}");
+            assert_matches!(step, Ok(Reconcile::Waiting(_)));
         }
         let leave = ask(&cluster, 4);
         assert!(cluster.while_stepping(leave).await, "the group does not depend on this replica");
@@ -234,7 +235,7 @@ fn a_set_that_makes_no_sense_is_refused() {
         let mut cluster = Cluster::founded(1, 2).await;
         let group = cluster.group(HostId(1)).clone();
         let refused = cluster.while_stepping(async move { group.reconcile(&BTreeSet::new()).await }).await;
-        assert!(matches!(refused, Err(GroupError::Membership(_))), "{refused:?}");
+        assert_matches!(refused, Err(GroupError::Membership(_)));
         cluster.stop().await;
     });
 }
@@ -297,7 +298,7 @@ fn a_transfer_to_a_voter_that_cannot_catch_up_does_not_end_the_term() {
         let group = cluster.group(leader).clone();
         let term = group.status().term;
         let refused = cluster.while_stepping(group.transfer(slow.store)).await;
-        assert!(matches!(refused, Err(GroupError::Membership(_))), "{refused:?}");
+        assert_matches!(refused, Err(GroupError::Membership(_)));
         assert!(group.lease_valid(term));
         cluster.hang(slow.host, false);
         cluster.stop().await;

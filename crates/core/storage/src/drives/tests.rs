@@ -1,6 +1,7 @@
 use super::*;
 use crate::engine::{EngineOptions, Keyspace, WriteBatch};
 use bytes::Bytes;
+use std::assert_matches;
 
 const GROUP: RaftGroupId = RaftGroupId(7);
 
@@ -20,11 +21,11 @@ fn value(engine: &dyn Engine) -> Option<String> {
 /// A test shared by all `Drives` implementations.
 fn a_staged_store_takes_the_place_of_the_current_one_when_promoted(drives: &dyn Drives) {
     assert_eq!(drives.groups().unwrap(), []);
-    assert!(matches!(drives.promote(GROUP), Err(DrivesError::NotStaged { group: GROUP })));
+    assert_matches!(drives.promote(GROUP), Err(DrivesError::NotStaged { group: GROUP }));
     let old = drives.open(GROUP).unwrap();
     put(&*old, "old", 1);
     put(&*drives.stage(GROUP).unwrap(), "abandoned", 1);
-    assert!(matches!(drives.promote(GROUP), Err(DrivesError::NotStaged { group: GROUP })));
+    assert_matches!(drives.promote(GROUP), Err(DrivesError::NotStaged { group: GROUP }));
     let new = drives.stage(GROUP).unwrap();
     put(&*new, "new", 5);
     assert_eq!(value(&*drives.open(GROUP).unwrap()).as_deref(), Some("old"));

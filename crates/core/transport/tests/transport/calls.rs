@@ -5,6 +5,7 @@ use crate::support::*;
 use bytes::Bytes;
 use skein_transport::memory::MemoryNetwork;
 use skein_transport::{CallError, HANDLER_BROKE, Unreachable};
+use std::assert_matches;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
@@ -78,7 +79,7 @@ async fn a_deadline_that_passes_cancels_the_handler_and_the_outcome_is_unknown()
     let (a, b) = two(&MemoryNetwork::new()).await;
     let asked = Instant::now();
     let result = a.transport.request(b.host, NEVER, Bytes::new(), soon()).await;
-    assert!(matches!(result, Err(CallError::NoResponse { .. })), "{result:?}");
+    assert_matches!(result, Err(CallError::NoResponse { .. }));
     assert_eq!(asked.elapsed(), Duration::from_millis(500));
     until("the handler's end", || b.notes.cancelled.load(Ordering::SeqCst) == 1).await;
 }
@@ -97,19 +98,13 @@ async fn what_cannot_be_sent_is_told_apart_from_what_may_have_arrived() {
     let network = MemoryNetwork::new();
     let (a, b) = two(&network).await;
     let no_address = a.transport.request(skein_model::HostId(9), ECHO, Bytes::new(), soon()).await;
-    assert!(
-        matches!(&no_address, Err(CallError::NotSent { why, .. }) if why.contains("its address is unknown")),
-        "{no_address:?}"
-    );
+    assert_matches!(&no_address, Err(CallError::NotSent { why, .. }) if why.contains("its address is unknown"));
     a.transport.learn(skein_model::HostId(9), addr(9));
     let refused = a.transport.request(skein_model::HostId(9), ECHO, Bytes::new(), soon()).await;
-    assert!(
-        matches!(&refused, Err(CallError::NotSent { why, .. }) if why.contains("refused")),
-        "{refused:?}"
-    );
+    assert_matches!(&refused, Err(CallError::NotSent { why, .. }) if why.contains("refused"));
     network.silence(b.addr(), true);
     let silent = a.transport.request(b.host, ECHO, Bytes::new(), soon()).await;
-    assert!(matches!(&silent, Err(CallError::NotSent { why, .. }) if why.contains("in time")), "{silent:?}");
+    assert_matches!(&silent, Err(CallError::NotSent { why, .. }) if why.contains("in time"));
     network.silence(b.addr(), false);
     assert!(a.ask(&b, ECHO, "").await.is_ok());
     let cut = async {
@@ -117,10 +112,10 @@ async fn what_cannot_be_sent_is_told_apart_from_what_may_have_arrived() {
         network.cut(b.addr());
     };
     let (lost, ()) = tokio::join!(a.ask(&b, NEVER, ""), cut);
-    assert!(matches!(&lost, Err(CallError::NoResponse { .. })), "{lost:?}");
+    assert_matches!(&lost, Err(CallError::NoResponse { .. }));
     until("the handler's end", || b.notes.cancelled.load(Ordering::SeqCst) == 1).await;
     let itself = a.ask(&a, ECHO, "").await;
-    assert!(matches!(&itself, Err(CallError::NotSent { .. })), "{itself:?}");
+    assert_matches!(&itself, Err(CallError::NotSent { .. }));
 }
 
 #[tokio::test(start_paused = true)]
@@ -133,8 +128,8 @@ async fn a_body_that_was_not_all_sent_was_not_sent() {
     let large = a.transport.request(b.host, ECHO, vec![0; 8 << 20].into(), soon());
     let small = a.transport.request(b.host, ECHO, Bytes::from("small"), soon());
     let (large, small) = tokio::join!(large, small);
-    assert!(matches!(&large, Err(CallError::NotSent { .. })), "{large:?}");
-    assert!(matches!(&small, Err(CallError::NoResponse { .. })), "{small:?}");
+    assert_matches!(&large, Err(CallError::NotSent { .. }));
+    assert_matches!(&small, Err(CallError::NoResponse { .. }));
     network.silence(b.addr(), false);
     assert!(a.ask(&b, ECHO, "after it").await.is_ok());
     assert_eq!(b.notes.requests.load(Ordering::SeqCst), 3, "the large one was never handed over");
@@ -174,10 +169,7 @@ async fn no_more_calls_are_under_way_than_allowed_and_the_next_waits_for_its_tur
         a.transport.request(b.host, ECHO, Bytes::new(), began + Duration::from_millis(100)),
     );
     assert!(x.is_ok() && y.is_ok() && z.is_ok());
-    assert!(
-        matches!(&never, Err(CallError::NotSent { why, .. }) if why.contains("concurrent requests")),
-        "{never:?}"
-    );
+    assert_matches!(&never, Err(CallError::NotSent { why, .. }) if why.contains("concurrent requests"));
     assert!(Duration::from_millis(600) <= began.elapsed());
     assert_eq!(b.notes.requests.load(Ordering::SeqCst), 3);
 }
@@ -191,20 +183,14 @@ async fn requests_beyond_what_the_callee_holds_are_not_taken_and_that_is_known()
     let (a, b) = (Peer::on(&network, 1).await, Peer::start(narrow).await);
     a.knows(&b);
     let too_long = a.ask(&b, ECHO, vec![0; (64 << 10) + 1]).await;
-    assert!(
-        matches!(&too_long, Err(CallError::NotSent { why, .. }) if why.contains("65536")),
-        "{too_long:?}"
-    );
+    assert_matches!(&too_long, Err(CallError::NotSent { why, .. }) if why.contains("65536"));
     let held = a.transport.request(b.host, NEVER, vec![0; 60 << 10].into(), soon());
     let (held, too_much) = tokio::join!(held, async {
         sleep(Duration::from_millis(100)).await;
         a.ask(&b, ECHO, vec![0; 60 << 10]).await
     });
-    assert!(matches!(held, Err(CallError::NoResponse { .. })));
-    assert!(
-        matches!(&too_much, Err(CallError::NotSent { why, .. }) if why.contains("already use")),
-        "{too_much:?}"
-    );
+    assert_matches!(held, Err(CallError::NoResponse { .. }));
+    assert_matches!(&too_much, Err(CallError::NotSent { why, .. }) if why.contains("already use"));
     // The cancelled request's memory has been released.
     until("room", || b.notes.cancelled.load(Ordering::SeqCst) == 1).await;
     assert!(a.ask(&b, ECHO, vec![0; 60 << 10]).await.is_ok());
@@ -218,7 +204,7 @@ async fn failing_to_connect_is_answered_at_once_while_waiting_to_try_again_and_h
     a.transport.learn(skein_model::HostId(2), addr(2));
     let ask = || a.transport.request(skein_model::HostId(2), ECHO, Bytes::new(), soon());
     for _ in 0..200 {
-        assert!(matches!(ask().await, Err(CallError::NotSent { .. })));
+        assert_matches!(ask().await, Err(CallError::NotSent { .. }));
         sleep(Duration::from_millis(50)).await;
     }
     let b = Peer::on(&network, 2).await;
@@ -258,8 +244,8 @@ async fn closing_lets_what_is_under_way_finish_and_refuses_the_rest() {
     };
     let (served, (), refused) = tokio::join!(asked, closed, refused);
     assert!(served.is_ok(), "{served:?}");
-    assert!(matches!(refused, Err(CallError::NotSent { .. })), "{refused:?}");
-    assert!(matches!(b.ask(&a, ECHO, "").await, Err(CallError::NotSent { .. })));
+    assert_matches!(refused, Err(CallError::NotSent { .. }));
+    assert_matches!(b.ask(&a, ECHO, "").await, Err(CallError::NotSent { .. }));
     assert_eq!(b.connected(), []);
 }
 
@@ -271,7 +257,7 @@ async fn closing_cuts_short_what_outlasts_its_grace() {
         b.transport.close(Duration::from_millis(300)).await;
     };
     let (lost, ()) = tokio::join!(a.ask(&b, NEVER, ""), closed);
-    assert!(matches!(lost, Err(CallError::NoResponse { .. })), "{lost:?}");
+    assert_matches!(lost, Err(CallError::NoResponse { .. }));
     until("the handler's end", || b.notes.cancelled.load(Ordering::SeqCst) == 1).await;
 }
 
@@ -280,7 +266,7 @@ async fn a_request_without_time_is_not_sent() {
     let (a, b) = two(&MemoryNetwork::new()).await;
     assert!(a.ask(&b, ECHO, "").await.is_ok());
     let asked = a.transport.request(b.host, ECHO, Bytes::new(), Instant::now()).await;
-    assert!(matches!(asked, Err(CallError::NotSent { .. })), "{asked:?}");
+    assert_matches!(asked, Err(CallError::NotSent { .. }));
     sleep(Duration::from_secs(1)).await;
     assert_eq!(b.notes.requests.load(Ordering::SeqCst), 1);
 }

@@ -7,6 +7,7 @@ use skein_transport::hello::{Greeting, HEAD_BYTES, Head, Hello, Route};
 use skein_transport::memory::MemoryNetwork;
 use skein_transport::wire::{Frame, Status};
 use skein_transport::{CallError, Io, Mark, Network, Options, Reason, Secret, Unreachable};
+use std::assert_matches;
 use std::net::SocketAddr;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -109,10 +110,7 @@ async fn of_two_processes_with_one_host_id_the_newcomer_is_refused_while_the_oth
     let copy = Peer::start(copy).await;
     copy.knows(&a);
     let asked = copy.ask(&a, ECHO, "").await;
-    assert!(
-        matches!(&asked, Err(CallError::NotSent { why, .. }) if why.contains("another running process")),
-        "{asked:?}"
-    );
+    assert_matches!(&asked, Err(CallError::NotSent { why, .. }) if why.contains("another running process"));
     sleep(Duration::from_secs(20)).await;
     assert!(copy.ask(&a, ECHO, "").await.is_err());
     assert_eq!(a.transport.connected()[0].addr, b.addr());
@@ -187,7 +185,7 @@ fn hello() -> Hello {
 async fn greeted(network: &MemoryNetwork, to: &Peer) -> Box<dyn Io> {
     let mut io = dial(network, to.addr()).await;
     io.write_all(&Greeting::Hello(hello()).encode()).await.unwrap();
-    assert!(matches!(hear(&mut io).await, Greeting::Hello(_)));
+    assert_matches!(hear(&mut io).await, Greeting::Hello(_));
     io.write_all(&Greeting::Ready { known: None }.encode()).await.unwrap();
     until("the connection", || to.connected().contains(&HostId(66))).await;
     io
@@ -376,7 +374,7 @@ async fn a_callee_that_sends_more_of_a_stream_than_it_may_loses_its_connection()
         assert_eq!(a.connected(), []);
     };
     let (first, ()) = tokio::join!(chunks.next(), flood);
-    assert!(matches!(first, Some(Ok(_))), "{first:?}");
+    assert_matches!(first, Some(Ok(_)));
     assert!(chunks.count().await <= 34, "no more than the window and a chunk was kept");
 }
 
@@ -456,13 +454,13 @@ async fn a_recorded_proof_opens_no_other_connection_and_is_no_proof_of_the_liste
     say(&mut to_a, &[&hear(&mut to_b).await]).await;
     let (proof, hello) = (hear(&mut to_a).await, hear(&mut to_a).await);
     say(&mut to_b, &[&proof, &hello]).await;
-    assert!(matches!(hear(&mut to_b).await, Greeting::Proof(_)));
+    assert_matches!(hear(&mut to_b).await, Greeting::Proof(_));
 
     say(&mut to_a, &[&proof, &hello]).await;
     assert!(is_refusal(hear(&mut to_a).await));
     let mut again = dial(&network, b.addr()).await;
     say(&mut again, &[&challenge, &proof, &hello]).await;
-    assert!(matches!(hear(&mut again).await, Greeting::Challenge(_)));
+    assert_matches!(hear(&mut again).await, Greeting::Challenge(_));
     assert!(is_refusal(hear(&mut again).await));
     assert_eq!((a.connected(), b.connected()), (vec![], vec![]));
 }

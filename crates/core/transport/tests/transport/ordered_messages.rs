@@ -5,6 +5,7 @@ use crate::support::*;
 use bytes::Bytes;
 use skein_transport::memory::MemoryNetwork;
 use skein_transport::{CallError, Unreachable};
+use std::assert_matches;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
@@ -195,7 +196,7 @@ async fn the_last_handle_ends_everything() {
     until("the loss", || a.connected().is_empty()).await;
     let asked =
         a.transport.request(b.host, ECHO, Bytes::new(), Instant::now() + Duration::from_secs(9)).await;
-    assert!(matches!(asked, Err(CallError::NotSent { .. })), "{asked:?}");
+    assert_matches!(asked, Err(CallError::NotSent { .. }));
     assert_eq!(b.notes.requests.load(Ordering::SeqCst), 1);
     // A replacement process can reuse the address.
     let again = Peer::on(&network, 2).await;

@@ -8,6 +8,7 @@ use skein_model::HostId;
 use skein_transport::cert::make_ca;
 use skein_transport::memory::MemoryNetwork;
 use skein_transport::{CallError, Io, Listener, Network, Options, Revocation, Secret};
+use std::assert_matches;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -121,7 +122,7 @@ impl Partition {
 async fn carries_all_traffic(configure: impl Fn(&mut Options)) {
     let partition = Partition::start(1, configure).await;
     let Partition { a, b, relays, .. } = &partition;
-    assert!(matches!(a.ask(b, ECHO, "").await, Err(CallError::NotSent { .. })));
+    assert_matches!(a.ask(b, ECHO, "").await, Err(CallError::NotSent { .. }));
     assert!(partition.connects().await);
     assert_eq!(partition.via(), [Some(HostId(3)); 2]);
     let body = Bytes::from(vec![5; 3 << 20]);

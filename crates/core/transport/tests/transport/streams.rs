@@ -5,6 +5,7 @@ use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt};
 use skein_transport::CallError;
 use skein_transport::memory::MemoryNetwork;
+use std::assert_matches;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::time::sleep;
@@ -32,7 +33,7 @@ async fn a_failure_comes_behind_the_chunks_before_it_and_ends_the_stream() {
         let got: Vec<_> = a.transport.stream(b.host, FAILING, count(9, bytes)).collect().await;
         assert_eq!(got.len(), 3);
         assert!(got[0].is_ok() && got[1].is_ok());
-        assert!(matches!(&got[2], Err(CallError::Failed(failure)) if failure.code == 9), "{:?}", got[2]);
+        assert_matches!(&got[2], Err(CallError::Failed(failure)) if failure.code == 9, "{:?}", got[2]);
     }
 }
 
@@ -50,7 +51,7 @@ async fn the_callee_runs_ahead_by_the_window_and_no_further() {
     let ahead = b.notes.produced.load(Ordering::SeqCst);
     assert!((9..=11).contains(&ahead), "{ahead}");
     for _ in 0..100 {
-        assert!(matches!(chunks.next().await, Some(Ok(_))));
+        assert_matches!(chunks.next().await, Some(Ok(_)));
     }
     sleep(Duration::from_secs(60)).await;
     let ahead = b.notes.produced.load(Ordering::SeqCst);
@@ -67,10 +68,10 @@ async fn a_stream_whose_connection_breaks_ends_with_an_error() {
     let network = MemoryNetwork::new();
     let (a, b) = two(&network).await;
     let mut chunks = a.transport.stream(b.host, COUNT, count(1_000_000, 100_000));
-    assert!(matches!(chunks.next().await, Some(Ok(_))));
+    assert_matches!(chunks.next().await, Some(Ok(_)));
     network.cut(b.addr());
     let mut rest: Vec<_> = chunks.collect().await;
-    assert!(matches!(rest.pop(), Some(Err(CallError::NoResponse { .. }))));
+    assert_matches!(rest.pop(), Some(Err(CallError::NoResponse { .. })));
     assert!(rest.iter().all(Result::is_ok));
     until("the stream's end", || b.notes.streams_dropped.load(Ordering::SeqCst) == 1).await;
 }

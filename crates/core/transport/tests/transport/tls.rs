@@ -13,6 +13,7 @@ use skein_transport::memory::MemoryNetwork;
 use skein_transport::{
     CallError, Io, Network, Options, Reason, Revocation, StartError, Tcp, Tls, Transport, host_name,
 };
+use std::assert_matches;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -72,7 +73,7 @@ async fn a_certificate_has_to_name_the_host_that_shows_it() {
     let notes = Arc::new(Notes::default());
     let wrong = with(options(&network, 1), tls(&ca, &ca, 9));
     let error = Transport::start(wrong, Arc::new(Recorder(notes))).await.err();
-    assert!(matches!(error, Some(StartError::Tls(_))), "{error:?}");
+    assert_matches!(error, Some(StartError::Tls(_)));
     // Other peers detect a process that skips this check. Here, the process claims to be host 1 but
     // presents host 9's certificate.
     let b = Peer::start(with(options(&network, 2), tls(&ca, &ca, 2))).await;
@@ -165,7 +166,7 @@ async fn over_tcp(ca: Option<&Pem>) {
         b.transport.stream(a.host, COUNT, count(50, 300_000)).try_collect().await.unwrap();
     assert_eq!(chunks.len(), 50);
     let nobody = a.transport.request(HostId(9), ECHO, Bytes::new(), tokio::time::Instant::now());
-    assert!(matches!(nobody.await, Err(CallError::NotSent { .. })));
+    assert_matches!(nobody.await, Err(CallError::NotSent { .. }));
     drop(b.transport);
     until("the end", || a.connected().is_empty()).await;
     a.transport.close(std::time::Duration::ZERO).await;

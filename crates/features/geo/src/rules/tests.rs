@@ -10,6 +10,7 @@ use skein_catalog::geo::state::{Admission, GeoChange, GeoState};
 use skein_catalog::geo::watermarks::{Home, Watermarks};
 use skein_cohort::RequestError;
 use skein_model::{CellId, Origin, RowOp, Schema, SiteId, TableId, TxClock, WriteOp};
+use std::assert_matches;
 
 const NAMES: [&str; 3] = ["ams", "nyc", "osl"];
 const ORDERS: TableId = TableId(1);
@@ -151,11 +152,11 @@ fn after_a_hand_over_the_new_writer_waits_for_the_last_write_of_the_old_one() {
     assert_eq!((ams.admits(), osl.admits()), (Admission::Allowed, elsewhere("ams")));
     ams.change(GeoChange::Writer { change: WriterChange::HandOver { to: "osl".into() }, table: None })
         .unwrap();
-    assert!(matches!(ams.admits(), Admission::Soon(_)), "an earlier attempt may still commit");
+    assert_matches!(ams.admits(), Admission::Soon(_), "an earlier attempt may still commit");
     ams.settle(50, &[]);
     assert_eq!(ams.admits(), elsewhere("osl"));
     osl.hear(&ams, 51, &[(1, 40)]);
-    assert!(matches!(osl.admits(), Admission::Soon(_)));
+    assert_matches!(osl.admits(), Admission::Soon(_));
     let may_open = |time| osl.group().may_open(&osl.group().ranges[0], &marks(&[(1, time)]));
     assert!(!may_open(49) && may_open(50));
     osl.open(60);
@@ -181,7 +182,7 @@ fn writes_after_the_mark_of_a_take_over_are_divergent_writes_until_the_old_write
     osl.settle(200, &[(1, 190)]);
     ams.hear(&osl, 201, &[]);
     ams.open(205);
-    assert!(matches!(ams.admits(), Admission::Soon(_)), "it still has divergent writes");
+    assert_matches!(ams.admits(), Admission::Soon(_), "it still has divergent writes");
     let range = &ams.group().ranges[0];
     ams.change(GeoChange::Synced { range: range.id, cleaned: range.cleaning }).unwrap();
     ams.open(210);

@@ -6,6 +6,7 @@ use skein_geo::Geo;
 use skein_model::system_tables::DIVERGENT_WRITES;
 use skein_model::{RowOp, TableId, WriteOp};
 use skein_values::Values;
+use std::assert_matches;
 
 const KEY_BYTES: usize = 16_000;
 
@@ -105,7 +106,7 @@ async fn write_largest(cell: &Geo, limit: usize, batch: impl Fn(usize) -> Vec<Ro
     for size in (1..=limit).rev() {
         match world::write(cell, batch(size)).await {
             Ok(_) => return assert!(size < limit, "the first batch must be too large"),
-            Err(error) => assert!(matches!(error, RequestError::TooLarge { .. }), "{error}"),
+            Err(error) => assert_matches!(error, RequestError::TooLarge { .. }, "{error}"),
         }
     }
     panic!("no batch was accepted");

@@ -4,6 +4,7 @@
 
 use crate::stage::{Peer, Reply, topology_json};
 use skein_client::{Batch, Config, Error, GroupClient, Table, TxClock, json};
+use std::assert_matches;
 use std::time::Duration;
 
 /// A client whose home cell always gives this reply, and whose other cell accepts everything.
@@ -42,7 +43,7 @@ async fn a_put_that_may_happen_twice_goes_on_to_the_next_cell() {
 async fn a_time_of_one_cell_is_not_sent_to_another() {
     let (client, ams, osl) = connect(Reply::problem(503, "overloaded")).await;
     let batch = Batch::new().delete(&Table::id(1), "k").unchanged_since(TxClock(5));
-    assert!(matches!(client.commit(&batch).await, Err(Error::Invalid { what: "batch", .. })));
+    assert_matches!(client.commit(&batch).await, Err(Error::Invalid { what: "batch", .. }));
     assert_eq!((ams.rows().len(), osl.rows().len()), (0, 0));
 }
 

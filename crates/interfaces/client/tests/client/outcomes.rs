@@ -4,6 +4,7 @@ use crate::stage::{Asked, Peer, Reply, topology_json};
 use skein_client::{
     CallOptions, Client, Config, Error, Index, Lock, Table, TableOptions, TxClock, WriteCertainty, json,
 };
+use std::assert_matches;
 use std::sync::Mutex;
 use std::time::Duration;
 
@@ -125,7 +126,7 @@ async fn an_unknown_renewal_is_resolved_before_the_release() {
             vec![durable(), committed(7), Reply::cut(), forbidden(), forbidden(), status, committed(9)];
         let (client, peer) = scripted(replies).await;
         let lock = acquire(&client).await.unwrap();
-        assert!(matches!(lock.renew().await, Err(Error::Unknown { .. })));
+        assert_matches!(lock.renew().await, Err(Error::Unknown { .. }));
         lock.release().await.unwrap();
         let asked = peer.rows();
         assert_eq!((&*asked[5].target, id_of(&asked[5])), ("/tx-status", id_of(&asked[2])));
@@ -137,7 +138,7 @@ async fn an_unknown_renewal_is_resolved_before_the_release() {
 async fn an_unknown_acquisition_is_undone() {
     let replies = vec![durable(), Reply::cut(), forbidden(), forbidden(), committed(7), committed(8)];
     let (client, peer) = scripted(replies).await;
-    assert!(matches!(acquire(&client).await, Err(Error::Unknown { .. })));
+    assert_matches!(acquire(&client).await, Err(Error::Unknown { .. }));
     assert_eq!(received(&peer, "DELETE").await.header("if-match"), Some("\"7\""));
 }
 
@@ -166,7 +167,7 @@ async fn a_lock_that_expired_during_its_acquisition_is_not_returned() {
     let stale = Reply::problem(412, "stale").header("value-txclock", 8);
     let (client, _peer) = scripted(vec![durable(), busy, committed(7), stale]).await;
     let result = client.lock(&Table::id(1), "k", Duration::from_secs(1), Duration::ZERO).await;
-    assert!(matches!(result, Err(Error::LockTimeout { .. })), "{result:?}");
+    assert_matches!(result, Err(Error::LockTimeout { .. }));
 }
 
 #[tokio::test]
@@ -229,5 +230,5 @@ async fn the_token_is_sent_only_to_the_admin_port_of_the_same_process() {
     assert_eq!(received(&admin, "DELETE").await.header("authorization"), Some("Bearer secret"));
 
     let mixed = Config { admin_url: Some(format!("https://{}", admin.address())), ..config(&data) };
-    assert!(matches!(Client::connect(mixed).await, Err(Error::Invalid { what: "admin_url", .. })));
+    assert_matches!(Client::connect(mixed).await, Err(Error::Invalid { what: "admin_url", .. }));
 }

@@ -6,6 +6,7 @@ use crate::support::wire::{Connection, Reply, head};
 use crate::support::{Stop, within};
 use serde_json::Value;
 use skein_testkit::assert_latency;
+use std::assert_matches;
 use std::collections::BTreeMap;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -50,7 +51,7 @@ fn no_lease_has_two_holders_and_none_ends_late() {
             &format!("/table/0x1?key={lease}"),
             &[("Expires-In", &ttl), ("Idempotency-Key", &id)],
         );
-        assert!(matches!(reply.status, 200 | 409), "{reply:?}");
+        assert_matches!(reply.status, 200 | 409, "{reply:?}");
         let token = Some(&reply).filter(|reply| reply.status == 200)?.number("value-txclock");
         assert!(token <= wall() + SECOND / 2, "{token} is in the future");
         Some((sent, token))

@@ -4,6 +4,7 @@
 use crate::support::peers::{FIRST, Ground, Peer, SECOND, THIRD, settled, wait_for_atlas};
 use crate::support::within;
 use serde_json::Value;
+use std::assert_matches;
 use std::time::Duration;
 
 const ROWS: u64 = 20_000;
@@ -84,7 +85,7 @@ fn a_move_can_be_aimed_elsewhere_at_any_moment() {
         within(|| {
             let body = serde_json::json!([{ "hosts": hosts }]).to_string();
             let reply = second.ask("PUT", "/atlas", &[("content-type", "application/json")], &body);
-            assert!(matches!(reply.status, 200 | 503 | 504), "{reply:?}");
+            assert_matches!(reply.status, 200 | 503 | 504, "{reply:?}");
             (reply.status == 200).then_some(())
         });
         std::thread::sleep(Duration::from_millis(pause));

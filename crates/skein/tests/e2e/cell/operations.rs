@@ -4,6 +4,7 @@ use crate::support::peers::{FIRST, Ground, Peer, SECOND, THIRD, settled, wait_fo
 use crate::support::start::try_start;
 use crate::support::wire::ask;
 use crate::support::{run, said, within};
+use std::assert_matches;
 
 /// Starts three peers that share one cohort, created by `skein atlas apply`.
 pub fn three(ground: &Ground) -> [Peer; 3] {
@@ -196,7 +197,7 @@ fn the_catalog_is_one_store_whichever_peer_is_asked() {
     first.server.kill();
     third.server.kill();
     let lonely = put(&second, &[], "1");
-    assert!(matches!(lonely.status, 503 | 504), "{lonely:?}");
+    assert_matches!(lonely.status, 503 | 504, "{lonely:?}");
     let fresh = second.get("/catalog/app%2Fcolour");
     assert_eq!(fresh.status, 503, "{fresh:?}");
     assert_eq!(fresh.json()["type"], "urn:skein:problem:no-leader");

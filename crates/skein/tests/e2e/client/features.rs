@@ -7,6 +7,7 @@ use skein_client::{
     CallOptions, Client, Config, Error, Index, Query, Table, TableOptions, TransactionOptions,
     WriteCertainty, json, typed,
 };
+use std::assert_matches;
 use std::time::Duration;
 
 const TTL: Duration = Duration::from_secs(600);
@@ -34,7 +35,7 @@ export async function slow(_, flow) {
 macro_rules! fails {
     ($future:expr, $($pattern:tt)+) => {{
         let error = $future.await.unwrap_err();
-        assert!(matches!(&error, $($pattern)+), "{error:?}");
+        assert_matches!(&error, $($pattern)+);
     }};
 }
 

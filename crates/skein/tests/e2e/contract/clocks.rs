@@ -4,6 +4,7 @@
 use crate::support::Server;
 use crate::support::shared::{Table, etag, problem, problem_saying, solo, written};
 use crate::support::wire;
+use std::assert_matches;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 const SECOND: u64 = 1_000_000;
@@ -39,7 +40,7 @@ fn a_time_may_be_decimal_hexadecimal_or_octal() {
         assert_eq!(scanned.number("read-txclock"), time, "{text}");
     }
     let zero = table.ask("GET", "a", &[("Read-TxClock", "0")], "");
-    assert!(matches!(zero.status, 404 | 410), "{zero:?}");
+    assert_matches!(zero.status, 404 | 410, "{zero:?}");
 }
 
 #[test]
@@ -214,7 +215,7 @@ fn a_header_given_twice_has_to_say_the_same() {
     let time = table.put("a", "1").to_string();
     for name in ["Read-TxClock", "Condition-TxClock"] {
         let same = table.ask("GET", "a", &[(name, &time), (name, &time)], "");
-        assert!(matches!(same.status, 200 | 304), "{name}");
+        assert_matches!(same.status, 200 | 304, "{name}");
         let torn = table.ask("GET", "a", &[(name, &time), (name, "7")], "");
         problem_saying(&torn, 400, "bad-request", name);
     }

@@ -5,6 +5,7 @@ use crate::support::shared::{Table, problem, problem_saying, written};
 use crate::support::wire::ask;
 use crate::support::{Server, run, said, within};
 use serde_json::json;
+use std::assert_matches;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
@@ -14,7 +15,7 @@ fn an_expired_row_is_gone_for_reads_scans_and_conditions_alike() {
     table.put("b", "1");
     let time = written(&table.ask("PUT", "a", &[("Expires-In", "2")], "1"));
     let fresh = table.get("a");
-    assert!(matches!(fresh.number("expires-in"), 1 | 2), "{fresh:?}");
+    assert_matches!(fresh.number("expires-in"), 1 | 2, "{fresh:?}");
     assert_eq!(table.ask("POST", "a", &[], "2").status, 409);
     assert_eq!(table.scan("").json().as_array().unwrap().len(), 2);
 

@@ -4,6 +4,7 @@
 use crate::support::Server;
 use crate::support::shared::{Solo, Table, problem, problem_saying, solo};
 use crate::support::wire::{Reply, ask};
+use std::assert_matches;
 use std::collections::{BTreeMap, BTreeSet};
 
 const METHODS: [&str; 6] = ["GET", "HEAD", "PUT", "POST", "PATCH", "DELETE"];
@@ -415,7 +416,7 @@ fn a_long_name_does_not_make_a_long_answer() {
         format!("/t1?pick={long}"),
     ] {
         let reply = solo.get(&path);
-        assert!(matches!(reply.status, 400 | 404), "{}", reply.status);
+        assert_matches!(reply.status, 400 | 404, "{}", reply.status);
         assert!(reply.body.len() < 1000, "{}", reply.body.len());
     }
 }

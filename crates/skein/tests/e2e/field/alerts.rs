@@ -5,6 +5,7 @@ use crate::support::start::{Process, own_loopback};
 use crate::support::wire::ask;
 use crate::support::{Server, noise, run, said, skein, within};
 use skein_testkit::{assert_latency, skip};
+use std::assert_matches;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
@@ -64,7 +65,7 @@ fn a_dead_peer_and_a_lost_majority_are_reported_until_they_are_back() {
     assert!(text.starts_with("DEGRADED: 2 peers down, cohort 0 unavailable"), "{text}");
     for target in ["/table/0x1?key=a", "/table/0x1?scan", "/table/0x1?limit=1", "/table/0x1?watch"] {
         let reply = first.get(target);
-        assert!(matches!(reply.status, 503 | 504), "{target}: {reply:?}");
+        assert_matches!(reply.status, 503 | 504, "{target}: {reply:?}");
     }
 
     // The catalog on disk lists the missing peers, even after a restart.

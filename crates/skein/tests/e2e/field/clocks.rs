@@ -7,6 +7,7 @@ use crate::support::clock::Clock;
 use crate::support::wire::{Reply, ask, head};
 use crate::support::{Server, run, said, within};
 use skein_testkit::assert_latency;
+use std::assert_matches;
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpStream;
 use std::time::{Duration, Instant};
@@ -17,7 +18,7 @@ const ROW: &str = "/table/0x1?key=a";
 fn put(server: &Server, value: &str) -> Reply {
     within(|| {
         let reply = ask(&server.http, "PUT", ROW, &[], value.as_bytes());
-        assert!(matches!(reply.status, 200 | 503 | 504), "{reply:?}");
+        assert_matches!(reply.status, 200 | 503 | 504, "{reply:?}");
         (reply.status == 200).then_some(reply)
     })
 }

@@ -5,6 +5,7 @@ use crate::support::Server;
 use crate::support::shared::{Table, problem, written};
 use crate::support::wire::{Connection, ask};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use std::assert_matches;
 use std::time::Duration;
 
 /// The number of idle connections. Each needs a file descriptor in both the client and the server.
@@ -92,7 +93,7 @@ fn bodies_that_want_more_than_the_memory_budget_are_turned_away() {
                 }
                 // The request is incomplete, or has timed out if sending on the other connections
                 // took too long.
-                other => assert!(matches!(other, 400 | 408), "{reply:?}"),
+                other => assert_matches!(other, 400 | 408, "{reply:?}"),
             }
         }
     }

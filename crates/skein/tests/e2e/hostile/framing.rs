@@ -3,6 +3,7 @@
 use crate::hostile::unharmed;
 use crate::support::shared::{Table, problem, problem_saying};
 use crate::support::wire::{Connection, Reply, head, say};
+use std::assert_matches;
 
 /// A request smuggled in the body of another request. A 200 response to it would mean that the
 /// server parsed the body as a request.
@@ -190,7 +191,7 @@ fn the_body_of_a_refused_request_is_never_taken_for_the_next_one() {
             // The server handles the next request, or closes the connection.
             assert!(replies.len() <= 2, "{request:?}: {replies:?}");
             if let Some(next) = replies.get(1) {
-                assert!(matches!(next.status, 200 | 404), "{next:?}");
+                assert_matches!(next.status, 200 | 404, "{next:?}");
             }
             assert_eq!(table.get("smuggled").status, 404, "{request:?}");
         }
@@ -262,7 +263,7 @@ fn a_client_that_declares_too_much_is_told_without_sending_it() {
             table.row("smuggled")
         );
         if let Some(reply) = say(&table.solo.server.http, request.as_bytes()) {
-            assert!(matches!(reply.status, 400 | 413 | 431), "{length}: {reply:?}");
+            assert_matches!(reply.status, 400 | 413 | 431, "{length}: {reply:?}");
             if reply.status == 413 {
                 problem(&reply, 413, "too-large");
             }

@@ -3,6 +3,7 @@
 use crate::hostile::sound;
 use crate::support::Server;
 use crate::support::wire::{Connection, ask};
+use std::assert_matches;
 
 /// A small, deterministic pseudorandom number generator.
 struct Rng(u64);
@@ -61,7 +62,7 @@ fn no_mutant_of_a_request_makes_the_server_fail() {
         connection.send(request.as_bytes()).unwrap();
         connection.finish();
         let reply = connection.reply_to("GET").unwrap();
-        assert!(matches!(reply.status, 200 | 404 | 410 | 412), "{i}: {reply:?}");
+        assert_matches!(reply.status, 200 | 404 | 410 | 412, "{i}: {reply:?}");
     }
     let mut rng = Rng(42);
     let mut responded = 0;

@@ -3,6 +3,7 @@
 use crate::hostile::unharmed;
 use crate::support::shared::{Table, problem, problem_saying};
 use crate::support::wire::{Connection, ask, head, say};
+use std::assert_matches;
 
 /// Builds a request from raw target and header bytes.
 fn raw(method: &str, target: &[u8], headers: &[u8], body: &[u8]) -> Vec<u8> {
@@ -94,7 +95,7 @@ fn bytes_that_are_not_utf_8_are_data_in_keys_and_mistakes_elsewhere() {
     for target in [format!("{}\u{ff}", table.row("a")), format!("{}?key=\u{80}", table.path())] {
         let target: Vec<u8> = target.chars().map(|c| c as u32 as u8).collect();
         if let Some(reply) = say(addr, &raw("PUT", &target, b"", b"1")) {
-            assert!(matches!(reply.status, 200 | 400), "{reply:?}");
+            assert_matches!(reply.status, 200 | 400, "{reply:?}");
         }
     }
     for (name, text) in [
@@ -140,7 +141,7 @@ fn json_that_nests_endlessly_is_refused_at_little_cost() {
     problem_saying(&table.ask("PUT", "smuggled", &[], &closed), 400, "bad-request", "128");
     let ignored =
         format!(r#"[{{"table":"{}","key":"a","op":"update","value":1,"x":{closed}}}]"#, table.name());
-    assert!(matches!(table.solo.batch(&[], &ignored).status, 200 | 400));
+    assert_matches!(table.solo.batch(&[], &ignored).status, 200 | 400);
     let grown = server.resident_bytes().saturating_sub(before);
     assert!(grown < 64 << 20, "{grown} bytes");
     unharmed(&table);

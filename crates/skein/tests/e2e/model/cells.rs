@@ -7,6 +7,7 @@ use crate::support::wire::{Connection, Reply, ask, head};
 use crate::support::{Server, said, skein, within};
 use rustix::process::Signal;
 use serde_json::{Value, json};
+use std::assert_matches;
 use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpStream;
@@ -75,7 +76,7 @@ impl Cells {
             cells.admin("PUT", "/admin/groups/both", &group),
             ask(&cells.copy.admin, "PUT", "/admin/groups/both", &[], group.as_bytes()),
         ] {
-            assert!(matches!(reply.status, 200 | 201), "{reply:?}");
+            assert_matches!(reply.status, 200 | 201, "{reply:?}");
         }
         // Indexes are built in the background, even for an empty table.
         for table in ["docs", "shared"] {

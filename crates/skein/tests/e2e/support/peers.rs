@@ -4,6 +4,7 @@ use crate::support::start::Starting;
 use crate::support::wire::{Reply, ask};
 use crate::support::{Server, run, said, within};
 use serde_json::{Value, json};
+use std::assert_matches;
 use std::path::PathBuf;
 use std::process::Command;
 
@@ -126,7 +127,7 @@ impl Peer {
     pub fn put(&self, target: &str, body: &str) -> Reply {
         within(|| {
             let reply = self.ask("PUT", target, &[], body);
-            assert!(matches!(reply.status, 200 | 503 | 504), "{reply:?}");
+            assert_matches!(reply.status, 200 | 503 | 504, "{reply:?}");
             (reply.status == 200).then_some(reply)
         })
     }
@@ -159,7 +160,7 @@ impl Peer {
             let ops = json!(batch.iter().map(op).collect::<Vec<_>>()).to_string();
             within(|| {
                 let reply = self.ask("POST", "/batch-write", &[], &ops);
-                assert!(matches!(reply.status, 200 | 503 | 504), "{reply:?}");
+                assert_matches!(reply.status, 200 | 503 | 504, "{reply:?}");
                 (reply.status == 200).then_some(())
             });
         }

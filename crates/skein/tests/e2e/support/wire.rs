@@ -2,6 +2,7 @@
 //! violation in a response.
 
 use skein_model::frames;
+use std::assert_matches;
 use std::fmt;
 use std::io::{self, Read as _, Write as _};
 use std::net::{Shutdown, TcpStream};
@@ -248,7 +249,7 @@ fn parse_head(head: &[u8]) -> Reply {
     let first = lines.next().unwrap();
     let mut words = first.splitn(3, ' ');
     let version = words.next().unwrap();
-    assert!(matches!(version, "HTTP/1.1" | "HTTP/1.0"), "{first:?} is not a status line");
+    assert_matches!(version, "HTTP/1.1" | "HTTP/1.0", "{first:?} is not a status line");
     let status =
         words.next().and_then(|s| s.parse().ok()).unwrap_or_else(|| panic!("no status in {first:?}"));
     let headers = lines

@@ -8,6 +8,7 @@ use crate::torture::history::{self, History, Row, try_ask};
 use crate::torture::ledger::{Ledger, WriteCertainty, first_difference};
 use crate::torture::load::{Client, Load, SCHEMA, TABLES, path, serve_new};
 use crate::torture::rng::{Rng, number_from_environment};
+use std::assert_matches;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -214,7 +215,7 @@ fn judge(original: &Original, dir: &Path, damaged: &Path, what: &str) -> Verdict
                 assert!(code == Some(3) && names(&refused.said, dir, damaged), "{what}: {refused:?}");
                 return Verdict::Reported;
             }
-            assert!(matches!(code, Some(5 | 7)), "{what}: {refused:?}");
+            assert_matches!(code, Some(5 | 7), "{what}: {refused:?}");
             assert!(names(&refused.said, dir, damaged), "{what}: not named: {refused:?}");
             assert_eq!(doctor.status.code(), code, "{what}: {}, but {refused:?}", said(&doctor));
             assert!(names(&said(&doctor), dir, damaged), "{what}: not named: {}", said(&doctor));

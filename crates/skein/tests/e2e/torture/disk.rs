@@ -7,6 +7,7 @@
 //! other sectors. The file has either its old or its new length.
 
 use crate::torture::rng::Rng;
+use std::assert_matches;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::{OsStr, OsString};
 
@@ -233,7 +234,7 @@ fn the_disk_of_these_tests_keeps_what_was_synced_and_of_the_rest_what_luck_has_i
 
         let bytes = disk.read(old).unwrap();
         assert_eq!(bytes[..1000], [1; 1000], "what stands before the sector that was written again");
-        assert!(matches!(bytes.len(), 1500 | 2000));
+        assert_matches!(bytes.len(), 1500 | 2000);
         let names: Vec<_> = disk.names(dir).unwrap().keys().cloned().collect();
         assert!(disk.find(dir, name("newer")).is_none_or(|ino| disk.read(ino) == Some(b"3")));
         ends.insert((names, bytes.len(), bytes[1100], bytes.get(1999).copied()));

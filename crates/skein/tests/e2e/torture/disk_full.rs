@@ -13,6 +13,7 @@ use crate::torture::load::{Client, Load, TABLES, assert_healthy, serve_new};
 use crate::torture::mounted::Mounted;
 use crate::torture::rng::Rng;
 use skein_testkit::or_skip;
+use std::assert_matches;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -157,7 +158,7 @@ fn check_beside_writes(server: &Server, ledger: &Ledger) {
 fn wait_until_writable(server: &Server) {
     within(|| {
         let write = ask(&server.http, "PUT", "/table/0x3?key=probe", &[], b"1");
-        assert!(matches!(write.status, 200 | 507), "{write:?}");
+        assert_matches!(write.status, 200 | 507, "{write:?}");
         (write.status == 200).then_some(())
     });
 }

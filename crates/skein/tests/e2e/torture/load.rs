@@ -5,6 +5,7 @@ use crate::support::{Server, run, said};
 use crate::torture::history::{Row, try_ask};
 use crate::torture::ledger::{Attempt, Change, Ledger, Seen, WriteCertainty, value_of};
 use crate::torture::rng::Rng;
+use std::assert_matches;
 use std::collections::HashMap;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -154,7 +155,7 @@ impl<'a> Client<'a> {
         if reply.status == 503 && reply.text().contains("shutting-down") && self.may_remove() {
             return Next::Stop;
         }
-        assert!(matches!(reply.status, 200 | 404), "{reply:?}");
+        assert_matches!(reply.status, 200 | 404, "{reply:?}");
         let (at, time) = (reply.number("read-txclock"), reply.number("value-txclock"));
         assert!(
             latest_time <= at || self.load.several_cohorts,

@@ -1,6 +1,7 @@
 use super::*;
 use crate::limits::hello::HelloServer;
 use crate::tally::Done;
+use std::assert_matches;
 use std::collections::BTreeSet;
 
 /// A target that records its requests and gives a fixed response.
@@ -159,7 +160,7 @@ async fn a_client_that_cannot_connect_voids_the_run() {
     for refused in [0, 4] {
         let target = Notebook { refuses_client: Some(refused), ..Notebook::default() };
         let error = drive(&plan(Length::Ops(50)), &target).await.unwrap_err();
-        assert!(matches!(error, BenchError::Options(_)), "{error:?}");
+        assert_matches!(error, BenchError::Options(_));
     }
 }
 

@@ -1,6 +1,7 @@
 //! Tests that a session is fully determined by its seed and actions.
 
 use super::*;
+use std::assert_matches;
 
 fn ask(actions: &str) -> Question {
     Question { seed: 7, actions: actions.into(), ..Question::default() }
@@ -149,7 +150,7 @@ fn an_origin_that_nobody_can_be_called_is_refused_and_one_that_is_not_there_yet_
     assert_eq!(early.unwrap().origin, None);
     for name in ["", "a", "1", "ALM", "B1"] {
         let refused = Sessions::default().view(&Question { origin: Some(name.into()), ..ask("a2") });
-        assert!(matches!(refused, Err(LabError::Origin { .. })), "{name}: {refused:?}");
+        assert_matches!(refused, Err(LabError::Origin { .. }), "{name}: {refused:?}");
     }
 }
 

@@ -5,6 +5,7 @@ use crate::state::BootstrapId;
 use crate::state::resharding::SliceMove;
 use proptest::prelude::*;
 use skein_model::Slice;
+use std::assert_matches;
 
 fn set(hosts: &[u64]) -> BTreeSet<HostId> {
     hosts.iter().copied().map(HostId).collect()
@@ -177,7 +178,7 @@ fn while_hosts_move_another_number_waits_until_they_are_where_they_were() {
         (&[back][..], None)
     );
     let stale = Command::PutCohorts { targets: targets(&[&[1], &[1]]), if_version: Some(1) };
-    assert!(matches!(replica.command(stale), Err(Refusal::Stale { .. })));
+    assert_matches!(replica.command(stale), Err(Refusal::Stale { .. }));
     replica.settle();
     assert_eq!(replica.change().cohorts[0].hosts, set(&[2]));
     // Cohort 0 remains unsettled until the catalog has moved to its hosts.
@@ -262,7 +263,7 @@ fn a_host_that_a_cohort_to_be_needs_is_not_forgotten() {
     let mut replica = Replica::bootstrapped(&[&[1]]);
     replica.put(&[&[2], &[3, 4, 5]]).unwrap();
     assert!(replica.command(Command::Forget { host: HostId(4) }).is_ok());
-    assert!(matches!(replica.command(Command::Forget { host: HostId(5) }), Err(Refusal::LastCopies { .. })));
+    assert_matches!(replica.command(Command::Forget { host: HostId(5) }), Err(Refusal::LastCopies { .. }));
     assert!(replica.command(Command::Forget { host: HostId(6) }).is_ok());
     // The host may replace its directory, because the Raft group is not initialised yet and has no
     // other initial member.
@@ -270,7 +271,7 @@ fn a_host_that_a_cohort_to_be_needs_is_not_forgotten() {
     replica.command(Command::Join { host: HostId(2), store: StoreId(9) }).unwrap();
     assert_eq!(replica.change().cohorts[0].founders, BTreeMap::from([(HostId(2), StoreId(9))]));
     replica.set_out();
-    assert!(matches!(replica.command(Command::Forget { host: HostId(2) }), Err(Refusal::LastCopies { .. })));
+    assert_matches!(replica.command(Command::Forget { host: HostId(2) }), Err(Refusal::LastCopies { .. }));
 }
 
 #[test]
@@ -295,7 +296,7 @@ fn a_cohort_to_be_that_is_gone_does_not_keep_a_change_from_being_cancelled() {
     let mut replica = Replica::bootstrapped(&[&[1]]);
     replica.put(&[&[1], &[2]]).unwrap();
     replica.set_out();
-    assert!(matches!(replica.command(Command::Forget { host: HostId(2) }), Err(Refusal::LastCopies { .. })));
+    assert_matches!(replica.command(Command::Forget { host: HostId(2) }), Err(Refusal::LastCopies { .. }));
     replica.put(&[&[1], &[3]]).unwrap();
     replica.command(Command::Forget { host: HostId(2) }).unwrap();
     assert!(replica.change().cohorts[1].is_lost());

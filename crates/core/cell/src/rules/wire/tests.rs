@@ -3,6 +3,7 @@ use proptest::prelude::*;
 use skein_cohort::RequestError;
 use skein_model::{FutureTime, Pick, Refusal};
 use skein_testkit::golden;
+use std::assert_matches;
 
 fn round<T: Serialize + DeserializeOwned>(message: &T) -> T {
     decode("message", &encode(message).unwrap()).unwrap()
@@ -59,7 +60,7 @@ fn every_error_reaches_another_peer_unchanged() {
     // An existing variant would fail with a truncation error. Only an unknown discriminant is
     // reported as invalid.
     let next = postcard::from_bytes::<RequestError>(&[errors.len() as u8]);
-    assert!(matches!(next, Err(postcard::DeserializerError::Custom(_))), "a variant is missing in this test");
+    assert_matches!(next, Err(postcard::DeserializerError::Custom(_)), "a variant is missing in this test");
 }
 
 #[test]

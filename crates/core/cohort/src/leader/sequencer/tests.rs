@@ -5,6 +5,7 @@ use proptest::prelude::*;
 use skein_model::locked;
 use skein_model::system_tables::{CONFLICTS, LOSING_WRITES};
 use skein_model::{ContentType, Expect, Origin, Precedes, RowOp, SiteId, Value};
+use std::assert_matches;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
@@ -80,8 +81,9 @@ fn a_condition_is_checked_against_a_version_that_is_only_proposed() {
     let again = b.tx(vec![row("a", WriteOp::Create(value("2")))]);
     let verdict = b.write(&again, &nothing_seen);
     assert_eq!(refused(&verdict), Refusal::Collision { op: 0 });
-    assert!(
-        matches!(verdict, Verdict::Decided { sequence: 1, .. }),
+    assert_matches!(
+        verdict,
+        Verdict::Decided { sequence: 1, .. },
         "true only once the first one is: {verdict:?}"
     );
     let mut conditional = b.tx(vec![row("a", WriteOp::Update(value("3")))]);
@@ -247,7 +249,7 @@ fn asking_first_aborts_the_write_that_comes_later() {
     tx.id_from_client = true;
     b.sequencer.resolve(&tx.id, &Observed::default());
     let verdict = b.write(&tx, &Observed::default());
-    assert!(matches!(verdict, Verdict::Decided { outcome: Outcome::Aborted, .. }), "{verdict:?}");
+    assert_matches!(verdict, Verdict::Decided { outcome: Outcome::Aborted, .. });
     assert!(b.take().decisions[0].writes.is_empty());
 }
 

@@ -6,6 +6,7 @@ use skein_model::{ContentType, TableId, Value, VersionInfo};
 use skein_storage::drives::{MemDrives, RealDrives};
 use skein_storage::engine::{EngineOptions, MemEngine};
 use skein_storage::rows::Digest;
+use std::assert_matches;
 use tokio::sync::Semaphore;
 
 const TERM: u64 = 5;
@@ -211,7 +212,7 @@ async fn a_copy_that_met_a_full_drive_is_not_begun_again_at_once_unless_there_is
     for round in 0..2 {
         let mut staged = to.stage().await.unwrap();
         drives.staged(RaftGroupId(1)).unwrap().set_full(true);
-        assert!(matches!(staged.write(chunk.bytes.clone()).await, Err(MachineError::Full(_))));
+        assert_matches!(staged.write(chunk.bytes.clone()).await, Err(MachineError::Full(_)));
         assert!(is_full(to.stage().await) && is_full(to.stage().await));
         match round {
             0 => drives.log().set_capacity(2000),

@@ -10,6 +10,7 @@ use crate::faults::survive::assert_survived;
 use crate::faults::workload::Plan;
 use skein_cohort::Outcome;
 use skein_model::TxClock;
+use std::assert_matches;
 
 #[test]
 fn no_clock_jump_while_clients_write_takes_a_time_back_in_any_crash() {
@@ -111,7 +112,7 @@ fn a_read_beside_a_write_that_a_crash_takes_away_is_repeatable_too() {
         let before = match before {
             Ok(before) => before,
             Err(error) if named => {
-                assert!(matches!(error, skein_cohort::RequestError::TimedOut { .. }), "{error}");
+                assert_matches!(error, skein_cohort::RequestError::TimedOut { .. }, "{error}");
                 continue;
             }
             Err(error) => panic!("a read of the present waits for no write: {error}"),
@@ -170,7 +171,7 @@ fn the_first_read_of_all_runs_out_of_time_rather_than_read_at_the_beginning_of_t
         let cohort = machine.start().await;
         let held = machine.hold_syncs();
         let read = cohort.read(TABLE, b"k", None, after_millis(30)).await;
-        assert!(matches!(read, Err(skein_cohort::RequestError::TimedOut { .. })), "{read:?}");
+        assert_matches!(read, Err(skein_cohort::RequestError::TimedOut { .. }));
         held.release();
         assert!(EPOCH <= cohort.read(TABLE, b"k", None, soon()).await.unwrap().read_time.0);
     });

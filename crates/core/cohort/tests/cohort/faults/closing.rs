@@ -6,6 +6,7 @@ use crate::faults::survive::assert_survived;
 use skein_cohort::{Outcome, RequestError};
 use skein_raft::Timing;
 use skein_storage::engine::Engine;
+use std::assert_matches;
 use std::time::Duration;
 
 #[test]
@@ -65,7 +66,7 @@ fn a_close_still_waits_for_a_write_after_the_process_was_paused() {
             tokio::join!(cohort.close(Duration::from_secs(60)), pause);
         };
         let (outcome, ()) = tokio::join!(write, close);
-        assert!(matches!(outcome, Ok(Outcome::Committed(_))), "{outcome:?}");
+        assert_matches!(outcome, Ok(Outcome::Committed(_)));
     });
 }
 
@@ -79,7 +80,7 @@ fn a_close_on_a_full_store_gives_up_in_time_and_loses_nothing() {
         machine.engine.set_full(true);
         let stuck =
             journal.write(&cohort, put(2, "k", "two"), crate::faults::machine::after_millis(20)).await;
-        assert!(matches!(stuck, Err(RequestError::Unknown { .. })), "{stuck:?}");
+        assert_matches!(stuck, Err(RequestError::Unknown { .. }));
         cohort.close(Duration::from_millis(20)).await;
         assert_eq!(journal.write(&cohort, put(3, "k", "three"), soon()).await, Err(RequestError::Closing));
     });

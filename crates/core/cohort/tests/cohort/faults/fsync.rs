@@ -9,6 +9,7 @@ use crate::faults::workload::{Plan, run};
 use skein_cohort::RequestError;
 use skein_model::TxClock;
 use skein_storage::log::LogError;
+use std::assert_matches;
 use std::sync::Arc;
 
 fn says_so(error: &RequestError) -> bool {
@@ -36,15 +37,15 @@ fn after_a_failed_sync_waiting_writers_hear_that_nothing_is_known_and_later_ones
             machine.disk.fail_sync_after(u64::MAX);
             for n in 10..13 {
                 let error = journal.write(&cohort, put(n, "a", "after"), soon()).await.unwrap_err();
-                assert!(matches!(error, RequestError::DiskFailed { .. }), "{error}");
+                assert_matches!(error, RequestError::DiskFailed { .. }, "{error}");
                 assert!(error.to_string().contains("injected sync failure"), "{error} names no cause");
             }
             until("the replica has stopped", || cohort.failure().is_some()).await;
             let failure = cohort.failure();
-            assert!(matches!(failure, Some(RequestError::DiskFailed { .. })), "{failure:?}");
+            assert_matches!(failure, Some(RequestError::DiskFailed { .. }));
             match journal.read(&cohort, "a", None, soon()).await {
                 Ok(read) => assert_eq!(read.value, Some(json("before"))),
-                Err(error) => assert!(matches!(error, RequestError::DiskFailed { .. }), "{error}"),
+                Err(error) => assert_matches!(error, RequestError::DiskFailed { .. }, "{error}"),
             }
         });
         let events = journal.events();
@@ -62,7 +63,7 @@ fn a_log_that_fails_between_writes_rejects_writes_and_allows_reads() {
         let source = Arc::new(std::io::Error::other("injected"));
         log.stop(LogError::Failed { doing: "sync", file: "control".into(), source });
         let error = journal.write(&cohort, put(2, "a", "after"), soon()).await.unwrap_err();
-        assert!(matches!(error, RequestError::DiskFailed { .. }), "{error}");
+        assert_matches!(error, RequestError::DiskFailed { .. }, "{error}");
         machine.advance(HOUR);
         assert_eq!(journal.read(&cohort, "a", None, soon()).await.unwrap().value, Some(json("before")));
     });
@@ -108,7 +109,7 @@ fn a_sync_that_fails_during_the_start_fails_the_start() {
             machine.disk.fail_sync_after(failing);
             match machine.try_start_with(log).await {
                 Ok(cohort) => drop(journal.read(&cohort, "a", None, soon()).await),
-                Err(error) => assert!(matches!(error, RequestError::DiskFailed { .. }), "{error}"),
+                Err(error) => assert_matches!(error, RequestError::DiskFailed { .. }, "{error}"),
             }
         });
         let events = journal.events();
@@ -126,6 +127,6 @@ fn a_read_that_needs_a_higher_ceiling_when_the_log_fails_says_why_it_cannot_have
         machine.disk.fail_sync_after(0);
         let at = TxClock(EPOCH + HOUR);
         let error = cohort.read(TABLE, b"a", Some(at), soon()).await.unwrap_err();
-        assert!(matches!(error, RequestError::DiskFailed { .. }), "{error}");
+        assert_matches!(error, RequestError::DiskFailed { .. }, "{error}");
     });
 }

@@ -10,6 +10,7 @@ use skein_cohort::two_phase::{Begin, Stage, TxRequest, TxState};
 use skein_cohort::{Attempt, Cohort, ExportStart, Outcome, RequestError};
 use skein_model::{RaftGroupId, RowOp, Slice, Transaction, TxClock, TxId, Value, WriteOp, row_hash};
 use skein_raft::{Load, Throttle};
+use std::assert_matches;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -407,7 +408,7 @@ fn a_seal_waits_until_a_transaction_over_several_cohorts_has_ended() {
         let another = write_of(2, &key, WriteOp::Delete);
         let refused = from.begin(begin(&another), Duration::ZERO, soon()).await;
         tokio::time::resume();
-        assert!(matches!(refused, Err(RequestError::Moved { .. })), "{refused:?}");
+        assert_matches!(refused, Err(RequestError::Moved { .. }));
         let about = hash(&key);
         let asked = skein_cohort::two_phase::TxQuery {
             id: tx.id.clone(),
@@ -422,7 +423,7 @@ fn a_seal_waits_until_a_transaction_over_several_cohorts_has_ended() {
         from.settled(tx.id.clone(), true, soon()).await.unwrap();
         while from.freeze(of, soon()).await == Err(RequestError::TransactionsPending { held: 1 }) {}
         let exports = from.ownership().exports(of.slice, of.to).unwrap().state;
-        assert!(matches!(exports, ExportState::Frozen(ceiling) if time <= ceiling), "{exports:?}");
+        assert_matches!(exports, ExportState::Frozen(ceiling) if time <= ceiling);
         carrier.go_all_the_way(&from, &to).await;
         let read = to.read(TABLE, key.as_bytes(), None, soon()).await.unwrap();
         assert_eq!((read.time, read.value), (time, Some(json("held"))));

@@ -5,6 +5,7 @@ use bytes::Bytes;
 use skein_cohort::{Cohort, Outcome, RequestError, Scan, ScanOptions};
 use skein_model::{Expect, Pick, Refusal, Retain, RowOp, Slice, TableId, Transaction, TxClock, WriteOp};
 use skein_storage::rows::{ChunkBudget, Rows};
+use std::assert_matches;
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 
@@ -206,7 +207,7 @@ fn whoever_saw_a_row_is_told_that_it_is_gone_though_its_deletion_is_forgotten() 
         let by_date = tx(5, vec![RowOp { expect: vec![Expect::NotAfter(seen)], ..again() }]);
         for transaction in [by_condition, by_date] {
             let outcome = cohort.write(transaction, false, soon()).await.unwrap();
-            assert!(matches!(outcome, Outcome::Refused(Refusal::Stale { .. })), "{outcome:?}");
+            assert_matches!(outcome, Outcome::Refused(Refusal::Stale { .. }));
         }
     });
 }

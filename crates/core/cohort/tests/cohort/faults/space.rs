@@ -6,6 +6,7 @@ use crate::faults::survive::{assert_survived, check};
 use skein_cohort::{Cohort, Outcome, RequestError};
 use skein_model::WriteOp;
 use skein_storage::engine::Engine;
+use std::assert_matches;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -140,7 +141,7 @@ fn a_full_store_keeps_what_the_log_has_refuses_more_and_catches_up_when_there_is
         // unknown, but it is never partially visible.
         let both = vec![op("a", WriteOp::Update(json("two"))), op("b", WriteOp::Update(json("two")))];
         let stuck = journal.write(&cohort, tx(2, both), after_millis(30)).await;
-        assert!(matches!(stuck, Err(RequestError::Unknown { .. })), "{stuck:?}");
+        assert_matches!(stuck, Err(RequestError::Unknown { .. }));
         until("the entry is committed", || cohort.status().committed_end == cohort.status().log_end).await;
         // The commit has woken the applier, which runs on this thread before the timer fires.
         tokio::time::sleep(Duration::from_millis(1)).await;
@@ -161,7 +162,7 @@ fn a_full_store_keeps_what_the_log_has_refuses_more_and_catches_up_when_there_is
 
         machine.engine.set_full(false);
         let status = until_there_is_room(|| journal.status(&cohort, id(2), soon())).await;
-        assert!(matches!(status, Outcome::Committed(_)), "{status:?}");
+        assert_matches!(status, Outcome::Committed(_));
         journal.write(&cohort, put(9, "c", "after"), soon()).await.unwrap();
         cohort.checkpoint().await.unwrap();
         let (events, crashed) = (journal.events(), machine.crashed(5));
@@ -210,7 +211,7 @@ fn a_transaction_that_no_log_record_can_hold_is_refused_and_harms_nobody() {
             futures_util::future::join_all(beside),
         )
         .await;
-        assert!(matches!(refused, Err(RequestError::TooLarge { .. })), "{refused:?}");
+        assert_matches!(refused, Err(RequestError::TooLarge { .. }));
         assert!(beside.iter().all(Result::is_ok), "{beside:?}");
     });
     let events = journal.events();

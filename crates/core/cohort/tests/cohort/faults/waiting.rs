@@ -6,6 +6,7 @@ use futures_util::future::join_all;
 use skein_cohort::two_phase::{Begin, TxQuery, TxRequest, TxState};
 use skein_cohort::{Cohort, ExpiryCursor, Outcome, RequestError};
 use skein_model::{RowOp, Ttl, TxClock, TxId, WriteOp, row_hash};
+use std::assert_matches;
 use std::time::{Duration, Instant};
 
 /// Locks row "a" for transaction 1, whose anchor is another cohort.
@@ -14,7 +15,7 @@ async fn lock(cohort: &Cohort) -> TxId {
     let id = tx.id.clone();
     let begin = Begin { tx, fingerprint: 0, attempt: 1, division: 0, stage: None };
     let held = cohort.begin(begin, Duration::ZERO, soon()).await.unwrap();
-    assert!(matches!(held, TxState::Prepared { .. }), "{held:?}");
+    assert_matches!(held, TxState::Prepared { .. });
     id
 }
 
@@ -43,7 +44,7 @@ fn all_who_waited_for_one_row_have_their_turn_when_it_is_unlocked() {
         let (outcomes, ()) =
             tokio::time::timeout_at(after_millis(20_000), all).await.expect("a request is still waiting");
         for outcome in outcomes {
-            assert!(matches!(outcome, Ok(Outcome::Committed(_))), "{outcome:?}");
+            assert_matches!(outcome, Ok(Outcome::Committed(_)));
         }
     });
 }
@@ -60,7 +61,7 @@ fn copies_of_a_request_that_waited_together_are_carried_out_once() {
         };
         let copies = join_all((0..4).map(|_| create()));
         let (outcomes, ()) = futures_util::future::join(copies, unlocked).await;
-        assert!(matches!(outcomes[0], Ok(Outcome::Committed(_))), "{outcomes:?}");
+        assert_matches!(outcomes[0], Ok(Outcome::Committed(_)), "{outcomes:?}");
         assert!(outcomes.iter().all(|outcome| *outcome == outcomes[0]), "{outcomes:?}");
         assert_eq!(create().await, outcomes[0]);
     });
@@ -110,7 +111,7 @@ async fn fill_the_flight(
         let cohort = cohort.clone();
         tokio::spawn(async move {
             let outcome = cohort.write(put(number, "first", "x"), false, soon()).await;
-            assert!(matches!(outcome, Ok(Outcome::Committed(_))), "{outcome:?}");
+            assert_matches!(outcome, Ok(Outcome::Committed(_)));
         })
     };
     let one = write(1);
@@ -127,7 +128,7 @@ fn who_waits_in_vain_behind_a_slow_disk_hears_that_nothing_was_written() {
         let cohort = machine.start().await;
         let (held, writers) = fill_the_flight(&machine, &cohort).await;
         let outcome = cohort.write(put(3, "late", "x"), false, after_millis(50)).await;
-        assert!(matches!(outcome, Err(RequestError::Waited { locked: false, .. })), "{outcome:?}");
+        assert_matches!(outcome, Err(RequestError::Waited { locked: false, .. }));
         held.release();
         for writer in writers {
             writer.await.unwrap();
@@ -149,16 +150,16 @@ fn who_comes_when_the_queue_is_too_long_is_turned_away_at_once() {
             tokio::time::sleep(Duration::from_millis(150)).await;
             let came = Instant::now();
             let outcome = cohort.write(put(4, "late", "x"), false, soon()).await;
-            assert!(matches!(outcome, Err(RequestError::Overloaded { .. })), "{outcome:?}");
+            assert_matches!(outcome, Err(RequestError::Overloaded { .. }));
             assert!(came.elapsed() < Duration::from_secs(30), "it does not wait for its deadline");
             held.release();
         };
         let (patient, ()) = futures_util::future::join(patient, late).await;
-        assert!(matches!(patient, Ok(Outcome::Committed(_))), "{patient:?}");
+        assert_matches!(patient, Ok(Outcome::Committed(_)));
         for writer in writers {
             writer.await.unwrap();
         }
         let outcome = cohort.write(put(5, "late", "x"), false, soon()).await;
-        assert!(matches!(outcome, Ok(Outcome::Committed(_))), "the queue is short again: {outcome:?}");
+        assert_matches!(outcome, Ok(Outcome::Committed(_)), "the queue is short again: {outcome:?}");
     });
 }

@@ -4,6 +4,7 @@ use crate::replicas::clients::{Histories, TABLE, client, value, write_of};
 use crate::replicas::world::{World, on_runtime, pause, replica, seeds, soon};
 use skein_cohort::{Outcome, RequestError};
 use skein_model::{StoreId, WriteOp};
+use std::assert_matches;
 use std::collections::BTreeSet;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -135,12 +136,9 @@ fn a_leader_that_is_cut_off_sends_readers_and_writers_elsewhere_and_the_next_one
         let Ok(Outcome::Committed(after)) = after else { panic!("{after:?}") };
         assert!(before < after && read.read_time < after);
         let stale = cohort.read(TABLE, b"a", None, soon()).await;
-        assert!(matches!(stale, Err(RequestError::NotLeader { .. })), "{stale:?}");
+        assert_matches!(stale, Err(RequestError::NotLeader { .. }));
         let refused = cohort.write(write_of(3, true, "a", WriteOp::Create(value(3))), false, soon()).await;
-        assert!(
-            matches!(refused, Err(RequestError::NotLeader { .. } | RequestError::Unknown { .. })),
-            "{refused:?}"
-        );
+        assert_matches!(refused, Err(RequestError::NotLeader { .. } | RequestError::Unknown { .. }));
         world.settle("after all").await;
     });
 }
@@ -165,7 +163,7 @@ fn a_write_that_went_unanswered_is_done_once_however_often_it_is_repeated() {
         // A rejection is recorded too, so that a late duplicate cannot contradict it.
         let create = || write_of(10, false, "a", WriteOp::Create(value(10)));
         let refused = next.write(create(), true, soon()).await.unwrap();
-        assert!(matches!(refused, Outcome::Refused(_)));
+        assert_matches!(refused, Outcome::Refused(_));
         next.write(write_of(11, false, "a", WriteOp::Delete), false, soon()).await.unwrap();
         assert_eq!(next.write(create(), true, soon()).await.unwrap(), refused);
         world.settle("after all").await;

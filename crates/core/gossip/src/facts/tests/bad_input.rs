@@ -1,5 +1,6 @@
 use super::*;
 use crate::facts::forest::Element;
+use std::assert_matches;
 
 const HONEST: usize = 0;
 const LIAR: usize = 1;
@@ -50,14 +51,14 @@ fn bytes_that_are_no_message_are_refused_and_counted() {
     {
         let bytes = Bytes::copy_from_slice(bytes);
         let refused = net.unmoved(|net| net.receive(HONEST, peer(LIAR), &bytes));
-        assert!(matches!(refused, Err(Refused::Malformed(_))), "{bytes:?}: {refused:?}");
+        assert_matches!(refused, Err(Refused::Malformed(_)), "{bytes:?}: {refused:?}");
     }
     assert_eq!(net.nodes[HONEST].facts.counters().malformed, 6);
     let link = net.nodes[HONEST].links.find(peer(LIAR));
     let refused = net.unmoved(|net| {
         net.step(HONEST, |facts, cx| facts.delivered(&Bytes::from_static(&[9]), peer(LIAR).id, link, cx))
     });
-    assert!(matches!(refused, Err(Refused::Malformed(_))));
+    assert_matches!(refused, Err(Refused::Malformed(_)));
 }
 
 #[test]
@@ -135,7 +136,7 @@ fn versions_that_no_owner_reaches_are_refused() {
     }
     for version in [version(INCARNATION_MAX + 1, 1), version(1, COUNTER_MAX + 1), version(1, 0)] {
         let forged = whole(host, version, &[]);
-        assert!(matches!(net.unmoved(|net| net.lie(vec![forged])), Err(Refused::Malformed(_))));
+        assert_matches!(net.unmoved(|net| net.lie(vec![forged])), Err(Refused::Malformed(_)));
     }
     assert_eq!(net.nodes[HONEST].facts.counters().implausible, 4);
 }

@@ -6,6 +6,7 @@ use crate::broadcast::Mark;
 use crate::io::Refused;
 use crate::query::*;
 use crate::wire::{DecodeError, Writer};
+use std::assert_matches;
 use std::time::Duration;
 
 /// Sets up a query from peer 1 that peer 0 has forwarded to its other neighbour. Peer 0 is waiting
@@ -87,7 +88,7 @@ fn a_partial_answer_whose_numbers_cannot_be_is_refused() {
     many.tally.matched = u64::MAX;
     let bad = [sum(&[child], i128::MAX), many, sum(&[child, 0], 3), sum(&[child, other], 3), sum(&[88], 1)];
     for partial in &bad {
-        assert!(matches!(say(&mut world, child, partial), Err(Refused::Implausible(_))), "{partial:?}");
+        assert_matches!(say(&mut world, child, partial), Err(Refused::Implausible(_)), "{partial:?}");
     }
     assert_eq!(counters(&world).implausible, bad.len() as u64);
     assert_eq!(say(&mut world, child, &sum(&[child], 1)), Ok(()), "the truth is still welcome");
@@ -99,7 +100,7 @@ fn bytes_that_are_no_answer_are_refused() {
     let good = QueryMessage::Partial { id: world.id, body: sum(&[child], 1).encode() }.encode();
     for cut in 1..good.len() {
         let result = raw(&mut world, child, good.slice(..cut));
-        assert!(matches!(result, Err(Refused::Malformed(_) | Refused::Stale)), "{cut}: {result:?}");
+        assert_matches!(result, Err(Refused::Malformed(_) | Refused::Stale), "{cut}: {result:?}");
     }
     let longer = Bytes::from([&good[..], &[0]].concat());
     assert_eq!(raw(&mut world, child, longer), Err(Refused::Malformed(DecodeError::Trailing(1))));
@@ -115,7 +116,7 @@ fn a_claim_of_more_peers_than_bytes_allocates_nothing() {
     let mut writer = Writer::new(1, 9);
     writer.varint(1 << 40);
     let bytes = QueryMessage::Partial { id: world.id, body: writer.finish() }.encode();
-    assert!(matches!(raw(&mut world, child, bytes), Err(Refused::Malformed(_))));
+    assert_matches!(raw(&mut world, child, bytes), Err(Refused::Malformed(_)));
 }
 
 #[test]
@@ -125,7 +126,7 @@ fn an_unexpected_answer_to_a_peer_that_did_not_ask_or_asks_no_more_is_refused() 
     let stray = |id| QueryMessage::Stray { id, body: body.clone() }.encode();
     let id = world.id;
     let result = raw(&mut world, child, stray(id));
-    assert!(matches!(result, Err(Refused::Implausible(_))));
+    assert_matches!(result, Err(Refused::Implausible(_)));
     let old = QueryId { seq: 99, ..id };
     assert_eq!(raw(&mut world, child, stray(old)), Err(Refused::Stale));
 }
@@ -182,7 +183,7 @@ fn questions_beyond_the_limits_are_refused_before_they_are_sent() {
     let too_short = Question { within: Duration::ZERO, ..good.clone() };
     let no_key = Question { aggregate: Aggregate::Sum { key: String::new() }, ..good.clone() };
     for question in [too_long, too_short, no_key] {
-        assert!(matches!(queries.ask(&question, peer(1)), Err(Refused::Implausible(_))));
+        assert_matches!(queries.ask(&question, peer(1)), Err(Refused::Implausible(_)));
     }
     assert!(queries.ask(&good, peer(1)).is_ok());
     assert_eq!(queries.counters().implausible, 3);

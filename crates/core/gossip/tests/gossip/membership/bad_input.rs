@@ -11,6 +11,7 @@ use skein_gossip::membership::{self, MembershipMessage, WalkGoal};
 use skein_gossip::wire::MESSAGE_BYTES_MAX;
 use skein_gossip::{Addr, Input, Peer, Refused};
 use skein_model::HostId;
+use std::assert_matches;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -123,8 +124,9 @@ fn a_liar_about_views_fills_no_more_than_an_exchange() {
     one.wait(Duration::from_secs(120), |_| true);
     let lies: BTreeSet<Addr> = known(1_000_000, 640).into_iter().collect();
     let offer = |from, count| MembershipMessage::Offer { known: known(from, count) };
-    assert!(
-        matches!(one.hears(99, &offer(1_000_000, 64)).0, Err(Refused::Implausible(_))),
+    assert_matches!(
+        one.hears(99, &offer(1_000_000, 64)).0,
+        Err(Refused::Implausible(_)),
         "more addresses than were requested"
     );
     let asked = usize::from(membership::MembershipConfig::default().shuffle_count);
@@ -154,7 +156,7 @@ fn what_was_on_its_way_when_the_link_was_dropped_is_no_strangers_word() {
     let walk = MembershipMessage::Walk { want: WalkGoal::Two, hops: 3, joiner: peer(50) };
     let (result, sent) = one.hears(2, &walk);
     assert_eq!(result, Ok(()));
-    assert!(matches!(&sent[..], [(_, MembershipMessage::Walk { hops: 2, .. })]), "it goes on: {sent:?}");
+    assert_matches!(&sent[..], [(_, MembershipMessage::Walk { hops: 2, .. })], "it goes on: {sent:?}");
     one.wait(Duration::from_secs(5), |_| true);
     assert!(one.hears(2, &walk).0.is_err(), "but not for long");
 }

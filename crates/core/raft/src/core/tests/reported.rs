@@ -7,6 +7,7 @@ use crate::core::Effect;
 use crate::membership::{Change, Membership};
 use crate::types::{LeaderId, LogEntry, LogId, Payload, Vote};
 use bytes::Bytes;
+use std::assert_matches;
 use std::time::Duration;
 
 #[test]
@@ -236,7 +237,7 @@ fn a_replica_that_lost_what_it_acknowledged_stops() {
     let (mut cluster, _) = with_a_lost_entry();
     cluster.update(1, |core, now| core.reconnected(member(3).replica.host, now));
     cluster.run(1_000);
-    assert!(matches!(cluster.stopped.get(&3), Some(Effect::Forgot(_))), "{}", cluster.status());
+    assert_matches!(cluster.stopped.get(&3), Some(Effect::Forgot(_)), "{}", cluster.status());
     assert!(cluster.commits_within(500), "{}", cluster.status());
 }
 

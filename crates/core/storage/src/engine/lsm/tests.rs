@@ -4,6 +4,7 @@ mod damage;
 mod model;
 
 use super::*;
+use std::assert_matches;
 use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::time::{Duration, Instant};
@@ -197,7 +198,7 @@ fn positions_have_to_rise() {
     let dir = tempfile::tempdir().unwrap();
     let engine = open(dir.path());
     engine.write(batch(1), 5).unwrap();
-    assert!(matches!(engine.write(batch(2), 5), Err(EngineError::OutOfOrder { given: 5, last: 5 })));
+    assert_matches!(engine.write(batch(2), 5), Err(EngineError::OutOfOrder { given: 5, last: 5 }));
     assert_eq!(everything(&engine).unwrap()[0].len(), 20, "the refused batch left nothing");
 }
 
@@ -368,7 +369,7 @@ fn a_store_that_cannot_be_flushed_holds_up_no_other() {
     let _never_flushed = lock(&stuck.shared.checkpoint);
     *lock(&stuck.shared.trouble) = Some(("the test says so".to_owned(), false));
     let refused = (1..1000).find_map(|round| stuck.write(batch(round), round).err());
-    assert!(matches!(refused, Some(EngineError::Io { .. })), "{refused:?}");
+    assert_matches!(refused, Some(EngineError::Io { .. }));
     for round in 1..40 {
         well.write(batch(round), round).unwrap();
     }

@@ -1,5 +1,6 @@
 //! Tests the log's guarantees in the absence of faults.
 
+use std::assert_matches;
 use std::sync::atomic::AtomicUsize;
 
 use super::*;
@@ -17,7 +18,7 @@ fn entries_votes_and_purges_are_there_after_closing_and_opening() {
     wait(|done| a.purge(0, Bytes::from_static(b"id"), done)).unwrap();
     a.save_committed(Bytes::from_static(b"2"));
     log.close();
-    assert!(matches!(append(&a, 3, b"late"), Err(LogError::Closed)));
+    assert_matches!(append(&a, 3, b"late"), Err(LogError::Closed));
 
     let log = open(&disk);
     assert_eq!(log.groups(), [7, 9]);
@@ -90,7 +91,7 @@ fn entries_have_to_follow_one_another_also_after_truncating_and_purging() {
     let error = append(&group, 7, b"gap").unwrap_err();
     assert_eq!(error.to_string(), "the log of group 1 continues at index 6, not at 7");
     let two = vec![(6, Bytes::new()), (8, Bytes::new())];
-    assert!(matches!(group.append(two, ignore()), Err(LogError::OutOfOrder { expected: 7, .. })));
+    assert_matches!(group.append(two, ignore()), Err(LogError::OutOfOrder { expected: 7, .. }));
     append(&group, 6, b"").unwrap();
     append(&group, 7, b"").unwrap();
     wait(|done| group.truncate_after(Some(5), done)).unwrap();
@@ -152,10 +153,10 @@ fn a_failed_sync_stops_the_log_for_good_and_is_reported_to_all() {
     settle(&log);
     disk.fail_sync_after(0);
     let error = append(&group, 2, b"bad").unwrap_err();
-    assert!(matches!(error, LogError::Failed { doing: "sync", .. }), "{error}");
+    assert_matches!(error, LogError::Failed { doing: "sync", .. }, "{error}");
     let syncs = disk.sync_count();
-    assert!(matches!(append(&group, 3, b""), Err(LogError::Failed { .. })));
-    assert!(matches!(group.reserve(1), Err(LogError::Failed { .. })));
+    assert_matches!(append(&group, 3, b""), Err(LogError::Failed { .. }));
+    assert_matches!(group.reserve(1), Err(LogError::Failed { .. }));
     assert!(log.health().unwrap_err().to_string().contains("sync memory/log-"));
     log.close();
     assert_eq!(disk.sync_count(), syncs, "a failed sync is never tried again");
@@ -196,8 +197,8 @@ fn records_that_cannot_fit_a_segment_are_refused_and_the_largest_that_can_is_tak
     let log = open(&disk);
     let group = log.group(1);
     let max = small().record_bytes_max() as usize - RECORD_HEADER - ENTRY_PREFIX;
-    assert!(matches!(append(&group, 1, &vec![1; max + 1]), Err(LogError::TooLarge { .. })));
-    assert!(matches!(group.save_vote(vec![0; 513].into(), ignore()), Err(LogError::TooLarge { .. })));
+    assert_matches!(append(&group, 1, &vec![1; max + 1]), Err(LogError::TooLarge { .. }));
+    assert_matches!(group.save_vote(vec![0; 513].into(), ignore()), Err(LogError::TooLarge { .. }));
     for index in 1..=5 {
         append(&group, index, &vec![index as u8; max]).unwrap();
     }
@@ -217,7 +218,7 @@ fn there_is_a_limit_to_groups_and_it_is_said() {
         append(&log.group(id), 1, b"").unwrap();
     }
     let error = append(&log.group(max), 1, b"").unwrap_err();
-    assert!(matches!(error, LogError::TooManyGroups { .. }), "{error}");
+    assert_matches!(error, LogError::TooManyGroups { .. }, "{error}");
     append(&log.group(0), 2, b"others go on").unwrap();
 }
 
@@ -295,11 +296,11 @@ fn the_largest_number_is_no_index() {
     let disk = MemDisk::new();
     let log = open(&disk);
     let group = log.group(1);
-    assert!(matches!(append(&group, u64::MAX, b"x"), Err(LogError::OutOfOrder { .. })));
+    assert_matches!(append(&group, u64::MAX, b"x"), Err(LogError::OutOfOrder { .. }));
     let purged = group.purge(u64::MAX, Bytes::new(), ignore());
-    assert!(matches!(purged, Err(LogError::OutOfOrder { .. })));
+    assert_matches!(purged, Err(LogError::OutOfOrder { .. }));
     append(&group, u64::MAX - 1, b"x").unwrap();
-    assert!(matches!(append(&group, u64::MAX, b"x"), Err(LogError::OutOfOrder { .. })));
+    assert_matches!(append(&group, u64::MAX, b"x"), Err(LogError::OutOfOrder { .. }));
     log.close();
     assert_eq!(open(&disk).group(1).state().last, Some(u64::MAX - 1));
 }

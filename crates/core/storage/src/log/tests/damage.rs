@@ -6,6 +6,7 @@ use crate::disk::Disk;
 use crate::log::control::CONTROL_NAME;
 use crate::log::record::{Body, decode, encode, peek_length, seed};
 use crate::log::segment::{header_of_version, parse_segment_name};
+use std::assert_matches;
 
 /// Creates a closed multi-segment log, and returns it with its contents.
 fn closed_log(seed: u64) -> (MemDisk, BTreeMap<u64, Contents>) {
@@ -41,11 +42,9 @@ fn right_or_refused(disk: &MemDisk, expected: &BTreeMap<u64, Contents>, what: &s
         Err(error) => {
             let text = error.to_string();
             assert!(text.contains("memory/log"), "{what}: {text}");
-            assert!(
-                matches!(
-                    error,
-                    LogError::Corrupt { .. } | LogError::Missing { .. } | LogError::NewerFormat { .. }
-                ),
+            assert_matches!(
+                error,
+                LogError::Corrupt { .. } | LogError::Missing { .. } | LogError::NewerFormat { .. },
                 "{what}: {text}"
             );
             let verified = Log::verify(disk).expect_err("the doctor sees it too").to_string();
@@ -125,7 +124,7 @@ fn the_loss_of_any_segment_in_use_is_noticed_also_without_a_close() {
         let damaged = crashed.killed();
         damaged.remove(segment.file.strip_prefix("memory/").unwrap()).unwrap();
         let error = try_open(&damaged).unwrap_err();
-        assert!(matches!(&error, LogError::Missing { file, .. } if *file == segment.file), "{error}");
+        assert_matches!(&error, LogError::Missing { file, .. } if *file == segment.file, "{error}");
     }
     let damaged = crashed.killed();
     damaged.remove(CONTROL_NAME).unwrap();
@@ -149,7 +148,7 @@ fn damage_to_the_last_entry_is_noticed_once_the_log_has_been_idle() {
     assert_eq!(Log::verify(&crashed).unwrap().last_sequence, 2, "there is one mark, not many");
     crashed.flip_bit("log-0000000000000001.segment", (SEGMENT_HEADER + 50) * 8).unwrap();
     let error = try_open(&crashed).unwrap_err();
-    assert!(matches!(error, LogError::Corrupt { offset: SEGMENT_HEADER, .. }), "{error}");
+    assert_matches!(error, LogError::Corrupt { offset: SEGMENT_HEADER, .. }, "{error}");
 }
 
 #[test]
@@ -162,7 +161,7 @@ fn an_entry_damaged_while_the_log_runs_is_an_error_that_names_the_place() {
     }
     disk.flip_bit("log-0000000000000001.segment", (SEGMENT_HEADER + 60) * 8).unwrap();
     let error = group.read(1, 3, 10_000).unwrap_err();
-    assert!(matches!(error, LogError::Corrupt { offset: SEGMENT_HEADER, .. }), "{error}");
+    assert_matches!(error, LogError::Corrupt { offset: SEGMENT_HEADER, .. }, "{error}");
     assert_eq!(group.read(2, 3, 10_000).unwrap().len(), 1);
 }
 
@@ -193,8 +192,9 @@ fn a_segment_of_another_log_is_refused() {
     let foreign_generation = foreign[16..24].try_into().map(u64::from_le_bytes).unwrap();
     disk.open(name).unwrap().write_at(&foreign, 0).unwrap();
     let error = try_open(&disk).unwrap_err();
-    assert!(
-        matches!(error, LogError::Corrupt { offset: 32, .. }),
+    assert_matches!(
+        error,
+        LogError::Corrupt { offset: 32, .. },
         "{error}: {generation} {foreign_generation}"
     );
 }
@@ -217,7 +217,7 @@ fn a_missing_first_segment_is_noticed_even_when_the_control_file_is_damaged() {
         damaged.flip_bit(CONTROL_NAME, (slot + 20) * 8).unwrap();
         damaged.remove(&first["memory/".len()..]).unwrap();
         let error = try_open(&damaged).unwrap_err();
-        assert!(matches!(error, LogError::Corrupt { .. } | LogError::Missing { .. }), "{error}");
+        assert_matches!(error, LogError::Corrupt { .. } | LogError::Missing { .. }, "{error}");
     }
 }
 
@@ -237,7 +237,7 @@ fn an_old_half_of_the_control_file_is_not_believed_that_the_log_was_closed() {
         damaged.flip_bit(CONTROL_NAME, (slot + 20) * 8).unwrap();
         damaged.flip_bit("log-0000000000000001.segment", (at + 50) * 8).unwrap();
         let error = try_open(&damaged).unwrap_err();
-        assert!(matches!(error, LogError::Corrupt { offset, .. } if offset == at), "{error}");
+        assert_matches!(error, LogError::Corrupt { offset, .. } if offset == at, "{error}");
     }
 }
 
@@ -282,7 +282,7 @@ fn a_segment_that_goes_on_without_the_state_of_a_group_is_refused() {
     let state = &state[..peek_length(state) as usize];
     let salt = u32::from_le_bytes(segment[32..36].try_into().unwrap());
     let (head, body) = decode(seed(salt, 2), state).unwrap();
-    assert!(matches!(body, Body::State(_)));
+    assert_matches!(body, Body::State(_));
     let hint = Body::Committed(&[0; 17]);
     let mut forged = Vec::new();
     encode(&mut forged, seed(salt, 2), head.sequence, head.mark, head.group, &hint);

@@ -3,6 +3,7 @@
 use super::*;
 use crate::disk::Disk as _;
 use crate::log::shared::LastRecord;
+use std::assert_matches;
 
 #[test]
 fn nothing_is_acknowledged_once_another_directory_has_the_logs_place() {
@@ -13,8 +14,8 @@ fn nothing_is_acknowledged_once_another_directory_has_the_logs_place() {
     let copy = disk.killed();
     disk.displace();
     let error = append(&group, 2, b"after").unwrap_err();
-    assert!(matches!(error, LogError::Displaced { .. }), "{error}");
-    assert!(matches!(log.health(), Err(LogError::Displaced { .. })));
+    assert_matches!(error, LogError::Displaced { .. }, "{error}");
+    assert_matches!(log.health(), Err(LogError::Displaced { .. }));
     assert!(group.append(vec![(3, Bytes::new())], ignore()).is_err());
     log.close();
     assert_eq!(open(&copy).group(1).state().last, Some(1));

@@ -1,6 +1,7 @@
 //! Tests for many groups sharing one log.
 
 use super::*;
+use std::assert_matches;
 
 const GROUPS: u64 = 256;
 
@@ -106,7 +107,7 @@ fn a_forgotten_group_begins_anew_whatever_segment_that_falls_into() {
     // Forgetting a group that never wrote anything does not add a log record.
     forget(&log, 99);
     log.close();
-    assert!(matches!(log.group(99).forget(ignore()), Err(LogError::Closed)));
+    assert_matches!(log.group(99).forget(ignore()), Err(LogError::Closed));
 }
 
 #[test]
@@ -121,7 +122,7 @@ fn groups_that_come_and_go_do_not_use_up_the_room_for_groups() {
     for id in 0..max {
         append(&log.group(id), 1, b"x").unwrap();
     }
-    assert!(matches!(append(&log.group(max), 1, b"x"), Err(LogError::TooManyGroups { .. })));
+    assert_matches!(append(&log.group(max), 1, b"x"), Err(LogError::TooManyGroups { .. }));
 }
 
 #[test]
@@ -152,5 +153,5 @@ fn damage_in_one_group_s_records_is_named_with_hundreds_of_groups() {
     let name = segment::segment_name(1);
     disk.flip_bit(&name, 8 * 500_000).unwrap();
     let error = Log::open(Arc::new(disk), options()).err().unwrap();
-    assert!(matches!(&error, LogError::Corrupt { file, .. } if file.ends_with(&name)), "{error}");
+    assert_matches!(&error, LogError::Corrupt { file, .. } if file.ends_with(&name), "{error}");
 }

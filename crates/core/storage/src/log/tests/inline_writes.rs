@@ -1,6 +1,7 @@
 //! Tests for write rounds that run on the caller's thread.
 
 use super::*;
+use std::assert_matches;
 
 /// Appends an entry and writes it inline. Returns the result, and the thread that ran the callback.
 fn append_here(group: &GroupLog, index: u64) -> (Result<(), LogError>, std::thread::ThreadId) {
@@ -69,8 +70,8 @@ fn a_sync_that_fails_in_an_inline_write_stops_the_log_and_is_reported_to_all() {
     append_here(&group, 1).0.unwrap();
     settle(&log);
     disk.fail_sync_after(0);
-    assert!(matches!(append_here(&group, 2).0, Err(LogError::Failed { doing: "sync", .. })));
-    assert!(matches!(append(&group, 3, b""), Err(LogError::Failed { .. })));
+    assert_matches!(append_here(&group, 2).0, Err(LogError::Failed { doing: "sync", .. }));
+    assert_matches!(append(&group, 3, b""), Err(LogError::Failed { .. }));
     assert!(group.turn().is_none());
     log.close();
 }
@@ -83,6 +84,6 @@ fn a_log_that_is_closed_by_a_callback_in_a_turn_does_not_wait_for_itself() {
     let turn = group.turn().unwrap();
     group.append(vec![(1, Bytes::new())], Box::new(move |_| inside.close())).unwrap();
     turn.take();
-    assert!(matches!(log.health(), Err(LogError::Closed)));
+    assert_matches!(log.health(), Err(LogError::Closed));
     log.close();
 }

@@ -1,5 +1,6 @@
 //! Tests for the manually driven log.
 
+use std::assert_matches;
 use std::sync::atomic::AtomicUsize;
 
 use super::*;
@@ -91,7 +92,7 @@ fn a_full_disk_refuses_at_once_and_is_asked_again_the_next_time() {
         }
         assert!(index < 100);
     };
-    assert!(matches!(refused, LogError::Full { .. }), "{refused}");
+    assert_matches!(refused, LogError::Full { .. }, "{refused}");
     disk.set_capacity(100 * SEGMENT);
     group.append(vec![(index, Bytes::from(vec![1; 9000]))], results.done()).unwrap();
     while driver.round() {}
@@ -111,7 +112,7 @@ fn a_failed_sync_is_reported_to_all_and_ends_the_manual_driver() {
     driver.sync();
     assert_eq!(results.yes_and_no(), (0, 2));
     assert!(driver.has_ended() && log.health().is_err());
-    assert!(matches!(append_now(&group, 3), Err(LogError::Failed { .. })));
+    assert_matches!(append_now(&group, 3), Err(LogError::Failed { .. }));
     log.close();
 }
 

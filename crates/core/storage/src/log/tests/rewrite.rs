@@ -1,6 +1,7 @@
 //! Entries that are never purged do not pin the log, and copying them changes no contents.
 
 use super::*;
+use std::assert_matches;
 
 /// A manually driven log, in which group 9 fills segments with purged entries.
 struct Fixture {
@@ -136,9 +137,9 @@ fn an_entry_that_cannot_be_copied_is_reported_and_the_log_continues() {
     Fixture::open(&disk, 2 * SEGMENT).run(1, Action::Append(1, vec![1; SEGMENT as usize].into()));
     let it = Fixture::open(&disk, SEGMENT);
     it.fill(10);
-    assert!(matches!(it.log.rewrite_old_entries(ignore()), Err(LogError::TooLarge { .. })));
+    assert_matches!(it.log.rewrite_old_entries(ignore()), Err(LogError::TooLarge { .. }));
     disk.flip_bit(&segment::segment_name(1), 8 * (SEGMENT_HEADER + 1000)).unwrap();
-    assert!(matches!(it.log.rewrite_old_entries(ignore()), Err(LogError::Corrupt { .. })));
+    assert_matches!(it.log.rewrite_old_entries(ignore()), Err(LogError::Corrupt { .. }));
     it.fill(1);
     it.log.health().unwrap();
 }

@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::disk::Disk;
+use std::assert_matches;
 
 /// Retries a request until it succeeds, because the segment recycler retries a full disk only
 /// periodically.
@@ -41,7 +42,7 @@ fn a_full_disk_refuses_before_anything_is_written_and_recovers_when_space_return
     let group = log.group(1);
     let next = fill(&group);
     let error = group.reserve(1000).unwrap_err();
-    assert!(matches!(error, LogError::Full { needed: SEGMENT, free: 100 }), "{error}");
+    assert_matches!(error, LogError::Full { needed: SEGMENT, free: 100 }, "{error}");
     assert_eq!(std::io::Error::from(error).kind(), std::io::ErrorKind::StorageFull);
     log.health().unwrap();
     // There is still space for Raft's own records, and reads continue.
@@ -51,7 +52,7 @@ fn a_full_disk_refuses_before_anything_is_written_and_recovers_when_space_return
     // Even without a reservation, an append is rejected atomically.
     let too_much = vec![(next, Bytes::from(vec![2; 9000])), (next + 1, Bytes::from(vec![2; 9000]))];
     let before = log.stats().live_bytes;
-    assert!(matches!(group.append(too_much, ignore()), Err(LogError::Full { .. })));
+    assert_matches!(group.append(too_much, ignore()), Err(LogError::Full { .. }));
     assert_eq!((group.state().last, log.stats().live_bytes), (Some(next - 1), before));
 
     disk.set_capacity(8192 + 5 * SEGMENT);
@@ -82,8 +83,8 @@ fn held_room_is_kept_from_others_until_it_is_given_back() {
     let group = log.group(1);
     append(&group, 1, &[0; 8000]).unwrap();
     let held = group.hold(14_000).unwrap();
-    assert!(matches!(group.reserve(12_000), Err(LogError::Full { .. })));
-    assert!(matches!(group.hold(12_000), Err(LogError::Full { .. })));
+    assert_matches!(group.reserve(12_000), Err(LogError::Full { .. }));
+    assert_matches!(group.hold(12_000), Err(LogError::Full { .. }));
     drop(held);
     until_there_is_room(&group, 12_000);
     append(&group, 2, &[0; 12_000]).unwrap();
@@ -106,7 +107,7 @@ fn a_log_cannot_begin_on_a_full_disk_and_can_when_there_is_space() {
     let disk = MemDisk::new();
     disk.set_capacity(10_000);
     let error = try_open(&disk).unwrap_err();
-    assert!(matches!(error, LogError::Full { .. }), "{error}");
+    assert_matches!(error, LogError::Full { .. }, "{error}");
     assert_eq!(disk.list().unwrap(), ["log.control"]);
     disk.set_capacity(1 << 20);
     append(&open(&disk).group(1), 1, b"").unwrap();

@@ -1,6 +1,7 @@
 //! Tests copying a slice to another store during concurrent writes.
 
 use super::*;
+use std::assert_matches;
 use std::ops::Range;
 
 /// Applies an entire extract to `to`, starting at `position`. Calls `between` before reading each
@@ -250,7 +251,7 @@ fn damage_anywhere_in_an_extract_is_found_and_no_part_of_a_snapshot_is_taken_for
         let mut flipped = bytes.to_vec();
         flipped[at] ^= 1 << (at % 8);
         let found = raw_entries(&flipped.into());
-        assert!(matches!(found, Err(ChunkError::Damaged { .. })), "byte {at}: {found:?}");
+        assert_matches!(found, Err(ChunkError::Damaged { .. }), "byte {at}: {found:?}");
         assert!(raw_entries(&bytes.slice(..at)).is_err(), "cut at {at}");
     }
     let export = from.export().unwrap();

@@ -1,6 +1,7 @@
 use super::*;
 use skein_model::system_tables::{LOSING_WRITES, ORIGINS};
 use skein_model::{LosingWrite, Origin, SiteId, Ttl, row_hash};
+use std::assert_matches;
 use std::ops::Bound;
 
 const SITE: SiteId = SiteId(5);
@@ -75,7 +76,7 @@ fn the_index_has_the_versions_of_a_site_by_origin_and_tells_what_it_has_lost() {
     assert_eq!(indexed(&rows, 5).unwrap(), [row("a", 0), row("a", 50)]);
     let entries = rows.stats().entries[Keyspace::Tx.slot()];
     raise(3, None, 25);
-    assert!(matches!(indexed(&rows, 24), Err(RowsError::Gone { .. })));
+    assert_matches!(indexed(&rows, 24), Err(RowsError::Gone { .. }));
     assert_eq!(indexed(&rows, 25).unwrap(), [row("a", 50)]);
     assert_eq!((entries, rows.stats().entries[Keyspace::Tx.slot()]), (4, 2));
 }

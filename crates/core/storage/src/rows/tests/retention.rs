@@ -1,4 +1,5 @@
 use super::*;
+use std::assert_matches;
 
 fn raise(rows: &Rows, position: u64, table: Option<TableId>, to: TxClock) {
     let mut changes = Changes::at(position, Bytes::new());
@@ -55,7 +56,7 @@ fn before_the_horizon_the_answer_is_gone() {
     filled(&rows, &[vec![((1, 3), Some(1))], vec![((1, 3), Some(2))]]);
     raise(&rows, 10, Some(TABLES[1]), TxClock(15));
     let gone = rows.read(TABLES[1], KEYS[3], TxClock(14)).unwrap_err();
-    assert!(matches!(gone, RowsError::Gone { asked: TxClock(14), oldest: TxClock(15), .. }), "{gone}");
+    assert_matches!(gone, RowsError::Gone { asked: TxClock(14), oldest: TxClock(15), .. }, "{gone}");
     assert_eq!(rows.read(TABLES[1], KEYS[3], TxClock(15)).unwrap().unwrap().time, TxClock(10));
     for pick in PICKS {
         let window = Window { pick, since: TxClock::ZERO, until: TxClock(14) };
@@ -67,7 +68,7 @@ fn before_the_horizon_the_answer_is_gone() {
             order: Order::Ascending,
             keys_only: false,
         };
-        assert!(matches!(scan(&rows, &spec, &ScanPosition::START, ALL_AT_ONCE), Err(RowsError::Gone { .. })));
+        assert_matches!(scan(&rows, &spec, &ScanPosition::START, ALL_AT_ONCE), Err(RowsError::Gone { .. }));
         spec.table = TABLES[0];
         assert!(
             scan(&rows, &spec, &ScanPosition::START, ALL_AT_ONCE).is_ok(),
@@ -103,7 +104,7 @@ fn reclaims(engine: Arc<dyn Engine>) {
     assert_eq!(counts(), [1, 2, 3], "the first version, and the first outcome");
     assert_eq!(freed(&rows), [0, 0, 0]);
     raise(&rows, 51, Some(TABLES[1]), TxClock(40));
-    assert!(matches!(freed(&rows), [1..=u64::MAX, 0, 1..=u64::MAX]), "{:?}", freed(&rows));
+    assert_matches!(freed(&rows), [1..=u64::MAX, 0, 1..=u64::MAX], "{:?}", freed(&rows));
     reclaim(&rows);
     assert_eq!(counts(), [0, 1, 3], "the second version, and the tombstone");
     assert_eq!(rows.stats().versions_reclaimed, 4);
@@ -150,7 +151,7 @@ fn after_a_restart_one_reclaim_knows_what_later_horizons_free() {
     assert_eq!(rows.reclaimable(Keyspace::Past), before);
     assert!(!rows.would_free(TABLES[1], time_of(0)) && rows.would_free(TABLES[1], time_of(3)));
     raise(&rows, 10, Some(TABLES[1]), time_of(3));
-    assert!(matches!(freed(&rows), [past, 0, 1..=u64::MAX] if past == before.kept), "{:?}", freed(&rows));
+    assert_matches!(freed(&rows), [past, 0, 1..=u64::MAX] if past == before.kept, "{:?}", freed(&rows));
     reclaim(&rows);
     assert!(rows.tables().unwrap().is_empty(), "a deleted row leaves nothing behind");
 }

@@ -1,6 +1,7 @@
 use super::*;
 use skein_model::system_tables::MARKERS;
 use skein_model::{Marker, TableEvent};
+use std::assert_matches;
 
 fn event(rows: &Rows, position: u64, event: TableEvent, time: TxClock) {
     let key = Marker::new(TABLES[1], event, Slice::ALL).key();
@@ -133,7 +134,7 @@ fn a_purge_deletes_the_files_of_old_rows_and_no_others() {
     file(2, &[(1, 2), (1, 4)]);
     file(3, &[(1, 5), (2, 0)]);
     event(&rows, 4, TableEvent::Dropped, time_of(4));
-    assert!(matches!(rows.read(TABLES[1], KEYS[0], time_of(4)), Err(RowsError::Dropped { .. })));
+    assert_matches!(rows.read(TABLES[1], KEYS[0], time_of(4)), Err(RowsError::Dropped { .. }));
     assert!(!rows.may_have_dead_files());
     event(&rows, 5, TableEvent::Purged, time_of(5));
     // This file's key range is contained in the second file's range.
@@ -147,5 +148,5 @@ fn a_purge_deletes_the_files_of_old_rows_and_no_others() {
     let has =
         |(table, key): (usize, usize)| rows.read(TABLES[table], KEYS[key], TxClock::MAX).unwrap().is_some();
     assert_eq!([(1, 0), (1, 2), (1, 3), (1, 5), (2, 0)].map(has), [false, false, true, false, true]);
-    assert!(matches!(rows.read(TABLES[1], KEYS[0], time_of(3)), Err(RowsError::Gone { .. })));
+    assert_matches!(rows.read(TABLES[1], KEYS[0], time_of(3)), Err(RowsError::Gone { .. }));
 }

@@ -1,6 +1,7 @@
 //! Copies a store to another replica.
 
 use super::*;
+use std::assert_matches;
 
 /// Collects all chunks of an export, starting at the given position.
 fn chunks_from(export: &Export, from: ExportPosition, bytes_max: usize) -> Vec<Bytes> {
@@ -172,31 +173,33 @@ fn whatever_is_wrong_with_a_chunk_it_is_refused_by_name_and_the_right_one_is_tak
             let mut damaged = chunk.to_vec();
             damaged[bit / 8] ^= 1 << (bit % 8);
             let error = import.chunk(&Bytes::from(damaged)).unwrap_err();
-            assert!(
-                matches!(error, ImportError::Chunk { source: ChunkError::Damaged { .. }, .. }),
+            assert_matches!(
+                error,
+                ImportError::Chunk { source: ChunkError::Damaged { .. }, .. },
                 "chunk {number}, bit {bit}: {error}"
             );
         }
         for cut in [0, 1, 39, 40, chunk.len() - 1] {
             let error = import.chunk(&chunk.slice(..cut.min(chunk.len() - 1))).unwrap_err();
-            assert!(
-                matches!(error, ImportError::Chunk { source: ChunkError::Damaged { .. }, .. }),
+            assert_matches!(
+                error,
+                ImportError::Chunk { source: ChunkError::Damaged { .. }, .. },
                 "chunk {number} cut at {cut}: {error}"
             );
         }
         for other in (0..whole.len()).filter(|other| *other != number) {
             let error = import.chunk(&whole[other]).unwrap_err();
             let expected = number as u64;
-            assert!(matches!(error, ImportError::OutOfOrder { expected: e, .. } if e == expected), "{error}");
+            assert_matches!(error, ImportError::OutOfOrder { expected: e, .. } if e == expected, "{error}");
         }
         if 0 < number {
             let error = import.chunk(&foreign[number]).unwrap_err();
-            assert!(matches!(error, ImportError::Foreign { .. }), "{error}");
+            assert_matches!(error, ImportError::Foreign { .. }, "{error}");
         }
         assert!(!import.is_complete());
         import.chunk(chunk).unwrap();
     }
-    assert!(matches!(import.chunk(&whole[0]), Err(ImportError::OutOfOrder { .. })));
+    assert_matches!(import.chunk(&whole[0]), Err(ImportError::OutOfOrder { .. }));
     assert!(import.is_complete());
     let imported = import.finish(41, None).unwrap();
     assert_eq!(imported.bytes, whole.iter().map(|chunk| chunk.len() as u64).sum::<u64>());
@@ -224,12 +227,12 @@ fn an_import_that_lacks_its_end_or_has_no_empty_store_is_refused() {
     let mut import = Import::begin(engine.clone()).unwrap();
     whole[..whole.len() - 1].iter().for_each(|chunk| import.chunk(chunk).unwrap());
     let next = whole.len() as u64 - 1;
-    assert!(matches!(import.finish(41, None), Err(ImportError::Incomplete { next: n }) if n == next));
+    assert_matches!(import.finish(41, None), Err(ImportError::Incomplete { next: n }) if n == next);
     // The incomplete copy reports no applied position.
     assert_eq!(Rows::open(engine.clone()).unwrap().meta().applied, None);
     apply(&Rows::open(engine.clone()).unwrap(), 1, &[(0, vec![((0, 0), Some(1))])]).unwrap();
     let refused = Import::begin(engine).err().unwrap();
-    assert!(matches!(refused, ImportError::Engine(EngineError::NotEmpty { .. })), "{refused}");
+    assert_matches!(refused, ImportError::Engine(EngineError::NotEmpty { .. }), "{refused}");
 }
 
 #[test]
@@ -252,7 +255,7 @@ fn a_disk_that_fills_up_fails_the_import_and_nothing_else() {
     let engine = Arc::new(MemEngine::new());
     let mut import = Import::begin(engine.clone()).unwrap();
     engine.set_full(true);
-    assert!(matches!(import.chunk(&whole[0]), Err(ImportError::Engine(error)) if error.is_full()));
+    assert_matches!(import.chunk(&whole[0]), Err(ImportError::Engine(error)) if error.is_full());
     engine.set_full(false);
     assert!(import.chunk(&whole[0]).is_err(), "it has to begin anew");
 }

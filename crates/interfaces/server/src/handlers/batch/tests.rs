@@ -3,6 +3,7 @@
 use super::*;
 use crate::http::problem::Kind;
 use proptest::prelude::*;
+use std::assert_matches;
 
 fn parse(text: &str) -> HttpResult<Vec<RowOp>> {
     parse_batch(
@@ -32,7 +33,7 @@ fn values_are_kept_byte_for_byte_and_without_a_copy() {
     let WriteOp::Update(value) = &ops[0].op else { panic!("{:?}", ops[0]) };
     assert_eq!(&value.bytes[..], br#"{"v" : 1.50, "v":2}"#);
     assert!(body.as_ptr_range().contains(&value.bytes.as_ptr()));
-    assert!(matches!(&ops[1].op, WriteOp::Create(v) if &v.bytes[..] == b"null"));
+    assert_matches!(&ops[1].op, WriteOp::Create(v) if &v.bytes[..] == b"null");
     assert_eq!((&ops[1].key[..], ops[1].table), (&b"b\n"[..], TableId(3)));
     assert_eq!((&ops[2].op, &ops[3].op), (&WriteOp::Hold, &WriteOp::Delete));
 }
@@ -55,7 +56,7 @@ fn bytes_that_are_not_text_come_in_as_base64() {
     );
     let json =
         r#"[{"table":"fruit","key":"a","op":"update","base64":"e30=","contentType":"application/json"}]"#;
-    assert!(matches!(&parse(json).unwrap()[0].op, WriteOp::Update(v) if v.content_type == ContentType::Json));
+    assert_matches!(&parse(json).unwrap()[0].op, WriteOp::Update(v) if v.content_type == ContentType::Json);
 }
 
 #[test]

@@ -4,6 +4,7 @@
 use super::world::{World, ended, eventually};
 use crate::support::{HttpResponse, get, http, put, run};
 use serde_json::Value;
+use std::assert_matches;
 
 fn problem(response: &HttpResponse) -> (u16, String) {
     let body: Value = serde_json::from_str(&response.body).unwrap_or_default();
@@ -61,7 +62,7 @@ fn a_write_waits_for_its_copies_and_a_read_for_its_write() {
     for path in ["/notes/b", "/notes"] {
         let after = |cell: &str| http(cell, "GET", path, &[("After", &origin)], "");
         assert_eq!(problem(&after(&nyc)), is(409, "in-group"));
-        assert!(matches!(after(&ams).status, 200 | 404));
+        assert_matches!(after(&ams).status, 200 | 404);
     }
 
     let reads = [

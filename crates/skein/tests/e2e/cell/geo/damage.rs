@@ -3,6 +3,7 @@
 use skein_cell::{Cell, CellOptions, TxOutcome};
 use skein_model::{Origin, RowOp, TableId, Transaction, TxClock, WriteOp};
 use skein_storage::engine::{ENGINE_KEY, Engine as _, EngineOptions, Keyspace, LsmEngine, WriteBatch};
+use std::assert_matches;
 use std::ops::Bound::Unbounded;
 use std::path::Path;
 use std::time::Duration;
@@ -35,7 +36,7 @@ pub fn lose_rows(dir: &Path, keys: &[&str]) {
             ops,
         };
         let deadline = tokio::time::Instant::now() + Duration::from_secs(60);
-        assert!(matches!(cell.write(tx, deadline).await.unwrap(), TxOutcome::Committed(_)));
+        assert_matches!(cell.write(tx, deadline).await.unwrap(), TxOutcome::Committed(_));
         cell.shutdown(Duration::from_secs(30)).await;
     });
 }

@@ -5,6 +5,7 @@ use super::world::{SCHEMA, World, ended, eventually};
 use crate::support::small_disk::{MIB, SmallDisk};
 use crate::support::{Server, Stop, get, http, put, run};
 use skein_testkit::or_skip;
+use std::assert_matches;
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -126,7 +127,7 @@ fn hand_overs_under_load_lose_no_write_and_let_one_cell_write_at_a_time() {
                 numbers.push(response.body.trim().parse::<usize>().unwrap());
                 written[cell].fetch_add(1, Ordering::Relaxed);
             } else {
-                assert!(matches!(response.status, 409 | 503), "{response:?}");
+                assert_matches!(response.status, 409 | 503, "{response:?}");
             }
             std::thread::sleep(std::time::Duration::from_millis(5));
         }
@@ -192,7 +193,7 @@ fn a_cell_short_of_space_drops_the_history_for_others_and_a_link_into_a_full_one
     eventually("osl accepts a write while space is low", || {
         disk.leave(16 * MIB);
         let response = http(&osl.http, "PUT", "/carts/before", &[], "1");
-        assert!(matches!(response.status, 200 | 507), "{response:?}");
+        assert_matches!(response.status, 200 | 507, "{response:?}");
         response.status == 200
     });
 

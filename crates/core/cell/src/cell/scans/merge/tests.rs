@@ -3,6 +3,7 @@ use crate::MemoryBudget;
 use bytes::Bytes;
 use proptest::prelude::*;
 use skein_model::{ContentType, TxClock, Value};
+use std::assert_matches;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -142,7 +143,7 @@ async fn large_values_count_from_when_they_are_read_until_they_are_dropped() {
     drop(first);
     assert_eq!(budget.used(), 3 * MIB);
     let others = budget.try_reserve(61 * MIB).unwrap();
-    assert!(matches!(merge.next(one).await, Err(RequestError::Overloaded { .. })));
+    assert_matches!(merge.next(one).await, Err(RequestError::Overloaded { .. }));
     drop(others);
     let second = merge.next(one).await.unwrap();
     for _ in 0..100 {

@@ -1,4 +1,5 @@
 use super::*;
+use std::assert_matches;
 use std::cell::RefCell;
 
 const GROUP: RaftGroupId = RaftGroupId(1);
@@ -106,7 +107,7 @@ async fn two_hosts_that_name_each_other_do_not_keep_it_spinning() {
     let reply = |host: HostId, _| Attempt::Elsewhere(Some(HostId(3 - host.0.min(2))));
     let (response, asked) = run(&leaders, request(Some(&id()), 1), reply).await;
     // The request was never executed, so this is a definite failure.
-    assert!(matches!(response, Err(RequestError::Unreachable { .. })), "{response:?}");
+    assert_matches!(response, Err(RequestError::Unreachable { .. }));
     assert!(asked.len() < 200, "{}", asked.len());
 }
 
@@ -122,7 +123,7 @@ async fn a_write_that_may_have_been_done_and_is_never_answered_is_unknown() {
     assert_eq!(response, Err(RequestError::Unknown { id, why: "the connection broke".into() }));
     // A read has no side effects, so it fails with an ordinary error instead of an unknown outcome.
     let (response, _) = run(&leaders, request(None, 1), reply).await;
-    assert!(matches!(response, Err(RequestError::Unreachable { .. })), "{response:?}");
+    assert_matches!(response, Err(RequestError::Unreachable { .. }));
 }
 
 #[tokio::test(start_paused = true)]
@@ -135,7 +136,7 @@ async fn a_refusal_does_not_hide_that_an_earlier_attempt_may_have_been_carried_o
     };
     let id = id();
     let (response, asked) = run(&leaders, request(Some(&id), 1), reply).await;
-    assert!(matches!(response, Err(RequestError::Unknown { .. })), "{response:?}");
+    assert_matches!(response, Err(RequestError::Unknown { .. }));
     assert_eq!(asked.len(), 2);
     let (response, _) = run(&leaders, request(Some(&id), 1), |_, _| Attempt::Final(full())).await;
     assert_eq!(response, Err(full()));
@@ -167,7 +168,7 @@ async fn a_host_that_says_nothing_is_left_after_a_while_and_another_is_asked() {
 async fn nobody_is_asked_after_the_deadline() {
     let leaders = Leaders::new(1);
     let (response, asked) = run(&leaders, request(None, 0), |_, _| Attempt::Done("late")).await;
-    assert!(matches!(response, Err(RequestError::TimedOut { .. })), "{response:?}");
+    assert_matches!(response, Err(RequestError::TimedOut { .. }));
     assert!(asked.is_empty());
 }
 

@@ -5,6 +5,7 @@ use crate::rules::two_phase::Stage;
 use bytes::Bytes;
 use skein_model::locked;
 use skein_model::{ContentType, Refusal, RowOp, TableId, Value};
+use std::assert_matches;
 use std::sync::Mutex;
 
 const WALL: u64 = 1_000_000;
@@ -112,7 +113,7 @@ fn prepared_rows_are_locked_until_the_end_and_written_later_than_it() {
     assert!(commit < next);
     assert_eq!(b.write(3, vec![update("h")]), Verdict::Blocked, "another transaction holds the lock");
     let steps = b.take().steps;
-    assert!(matches!(&steps[..], [Step::Intent(_), Step::Intent(_), Step::Committed { .. }]), "{steps:?}");
+    assert_matches!(&steps[..], [Step::Intent(_), Step::Intent(_), Step::Committed { .. }], "{steps:?}");
 }
 
 #[test]
@@ -139,7 +140,7 @@ fn what_was_committed_before_it_was_prepared_here_is_not_written_a_second_time()
         matches!(verdict, Verdict::Decided { outcome: Outcome::Refused(Refusal::Collision { .. }), .. });
     assert!(collided, "{verdict:?}");
     let entry = b.take();
-    assert!(matches!(&entry.steps[..], [Step::Intent(_), Step::Forgotten { .. }]));
+    assert_matches!(&entry.steps[..], [Step::Intent(_), Step::Forgotten { .. }]);
     // The commit is recorded here for later requests. The record that came with the rows was
     // ignored while the intent existed.
     let recorded: Vec<_> = entry.decisions.iter().map(|it| (&it.id, &it.outcome, it.writes.len())).collect();
@@ -172,7 +173,7 @@ fn what_another_cohort_was_to_prepare_is_not_prepared_by_the_one_to_which_its_ro
     let nothing = TxState::Nothing { given_up: 0 };
     assert_eq!(ask(&mut b, question(0), update("b")), nothing);
     assert_eq!(ask(&mut b, question(7), update("a")), nothing);
-    assert!(matches!(ask(&mut b, question(0), update("a")), TxState::Prepared { .. }));
+    assert_matches!(ask(&mut b, question(0), update("a")), TxState::Prepared { .. });
     let prevent = TxRequest::Prepared { attempt: 1, prevent: true, division: 0 };
     assert_eq!(ask(&mut b, prevent, update("b")), TxState::GivenUp(1));
     assert!(b.sequencer.holds_nothing());

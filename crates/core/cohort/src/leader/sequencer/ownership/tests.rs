@@ -4,6 +4,7 @@ use crate::rules::entry::{EntryLeadership, WriteEntry};
 use crate::rules::two_phase::{Begin, Stage, TxQuery, TxRequest};
 use bytes::Bytes;
 use skein_model::{RaftGroupId, RowOp, WriteOp};
+use std::assert_matches;
 
 const TO: RaftGroupId = RaftGroupId(9);
 
@@ -90,7 +91,7 @@ fn sealing() -> OwnershipCommand {
 fn nothing_that_comes_after_a_seal_has_to_do_with_the_slice() {
     let mut bench = Bench::new();
     bench.step(OwnershipStep::StartExport { slice: half(1), to: TO, epoch: 1 });
-    assert!(matches!(bench.write(&tx(1, &[1])), Verdict::Decided { .. }));
+    assert_matches!(bench.write(&tx(1, &[1])), Verdict::Decided { .. });
     assert_eq!(bench.change(sealing()), Verdict::OwnershipChanged { sequence: 2 });
     // Writes to the frozen slice are rejected even in the entry that contains the freeze.
     assert_eq!(bench.write(&tx(1, &[1])), Verdict::Moved);
@@ -98,9 +99,9 @@ fn nothing_that_comes_after_a_seal_has_to_do_with_the_slice() {
     assert_eq!(bench.begin(tx(0, &[0, 1]), false), Verdict::Moved);
     assert_eq!(bench.begin(tx(1, &[0]), true), Verdict::Moved);
     assert_eq!(bench.give_up(id_in(half(1))), Verdict::Moved);
-    assert!(matches!(bench.write(&tx(0, &[0])), Verdict::Decided { .. }));
+    assert_matches!(bench.write(&tx(0, &[0])), Verdict::Decided { .. });
     // If the anchor is another cohort, this cohort need not own the outcome.
-    assert!(matches!(bench.begin(tx(1, &[0]), false), Verdict::TxState { .. }));
+    assert_matches!(bench.begin(tx(1, &[0]), false), Verdict::TxState { .. });
     let entry = bench.entry().unwrap();
     assert_eq!((entry.ownership_steps.len(), entry.decisions.len()), (1, 2));
     // A retried request gets the same freeze. A request for another epoch is rejected.
@@ -114,17 +115,17 @@ fn a_seal_waits_for_what_is_undecided_and_has_to_do_with_it_and_no_more_begins()
     let mut bench = Bench::new();
     bench.step(OwnershipStep::StartExport { slice: half(1), to: TO, epoch: 1 });
     let held = tx(0, &[1]);
-    assert!(matches!(bench.begin(held.clone(), true), Verdict::TxState { .. }));
+    assert_matches!(bench.begin(held.clone(), true), Verdict::TxState { .. });
     assert_eq!(bench.change(sealing()), Verdict::TransactionsPending { held: 1 });
     let another = Transaction { id: TxId::from_be_bytes(&[0, 200]), ..tx(0, &[1]) };
     assert_eq!(bench.begin(another, false), Verdict::Moved);
     let stays = Transaction { id: TxId::from_be_bytes(&[0, 201]), ..tx(0, &[0]) };
-    assert!(matches!(bench.begin(stays, false), Verdict::TxState { .. }));
+    assert_matches!(bench.begin(stays, false), Verdict::TxState { .. });
     // Other writes continue, because only this row is locked.
     assert_eq!(bench.write(&tx(1, &[1])), Verdict::Blocked);
-    assert!(matches!(bench.write(&tx(1, &[])), Verdict::Decided { .. }));
-    assert!(matches!(bench.give_up(held.id), Verdict::TxState { .. }));
-    assert!(matches!(bench.change(sealing()), Verdict::OwnershipChanged { .. }));
+    assert_matches!(bench.write(&tx(1, &[])), Verdict::Decided { .. });
+    assert_matches!(bench.give_up(held.id), Verdict::TxState { .. });
+    assert_matches!(bench.change(sealing()), Verdict::OwnershipChanged { .. });
 }
 
 #[test]
@@ -132,7 +133,7 @@ fn a_seal_does_not_wait_for_what_all_participants_know() {
     let mut bench = Bench::new();
     bench.step(OwnershipStep::StartExport { slice: half(1), to: TO, epoch: 1 });
     let held = tx(1, &[1]);
-    assert!(matches!(bench.begin(held.clone(), true), Verdict::TxState { .. }));
+    assert_matches!(bench.begin(held.clone(), true), Verdict::TxState { .. });
     let question = TxRequest::Settle { attempt: 1, commit: Some(TxClock(500)) };
     let (id, about) = (held.id.clone(), held.id.anchor());
     let asked = TxQuery { id, fingerprint: 0, question, outcome: Outcome::Aborted, about };
@@ -140,7 +141,7 @@ fn a_seal_does_not_wait_for_what_all_participants_know() {
     bench.entry();
     assert_eq!(bench.change(sealing()), Verdict::TransactionsPending { held: 1 });
     bench.0.settled(&held.id);
-    assert!(matches!(bench.change(sealing()), Verdict::OwnershipChanged { .. }));
+    assert_matches!(bench.change(sealing()), Verdict::OwnershipChanged { .. });
     let entry = bench.entry().unwrap();
     assert_eq!((entry.steps.len(), entry.ownership_steps.len()), (1, 1));
 }
@@ -154,7 +155,7 @@ fn who_is_done_with_waiting_lets_transactions_begin_again() {
     );
     assert_eq!(bench.begin(tx(1, &[0]), true), Verdict::Moved);
     bench.0.reopen();
-    assert!(matches!(bench.begin(tx(1, &[0]), true), Verdict::TxState { .. }));
+    assert_matches!(bench.begin(tx(1, &[0]), true), Verdict::TxState { .. });
 }
 
 #[test]
@@ -168,21 +169,21 @@ fn opening_waits_for_everything_undecided_and_goes_above_the_ceiling_and_the_hor
     };
     let passed = std::cell::Cell::new(TxClock::ZERO);
     let verdict = bench.0.change_ownership(|time| passed.set(time), &open(50, 70));
-    assert!(matches!(verdict, Verdict::OwnershipChanged { .. }));
+    assert_matches!(verdict, Verdict::OwnershipChanged { .. });
     assert_eq!(passed.get(), TxClock(70));
     assert_eq!(bench.entry().unwrap().horizons, vec![(None, TxClock(70))]);
     bench.step(OwnershipStep::StartImport { slice: half(1), from: TO, epoch: 2 });
-    assert!(matches!(bench.begin(tx(0, &[0]), true), Verdict::TxState { .. }));
+    assert_matches!(bench.begin(tx(0, &[0]), true), Verdict::TxState { .. });
     let second = OwnershipCommand::Open {
         step: OwnershipStep::Open { epoch: 2 },
         ceiling: TxClock(50),
         horizons: Vec::new(),
     };
     assert_eq!(bench.change(second.clone()), Verdict::TransactionsPending { held: 1 });
-    assert!(matches!(bench.give_up(id_in(half(0))), Verdict::TxState { .. }));
+    assert_matches!(bench.give_up(id_in(half(0))), Verdict::TxState { .. });
     bench.entry();
-    assert!(matches!(bench.change(second), Verdict::OwnershipChanged { .. }));
-    assert!(matches!(bench.write(&tx(0, &[1])), Verdict::Decided { .. }));
+    assert_matches!(bench.change(second), Verdict::OwnershipChanged { .. });
+    assert_matches!(bench.write(&tx(0, &[1])), Verdict::Decided { .. });
 }
 
 #[test]
@@ -190,16 +191,16 @@ fn what_came_to_nothing_elsewhere_is_not_noted_before_it_has_ended_here() {
     let mut bench = Bench::new();
     bench.step(OwnershipStep::StartImport { slice: half(0), from: TO, epoch: 1 });
     let step = OwnershipStep::Open { epoch: 1 };
-    assert!(matches!(
+    assert_matches!(
         bench.change(OwnershipCommand::Open { step, ceiling: TxClock(1), horizons: Vec::new() }),
         Verdict::OwnershipChanged { .. }
-    ));
+    );
     bench.entry();
     bench.step(OwnershipStep::StartImport { slice: half(1), from: TO, epoch: 2 });
     // The anchor is still another cohort, and has aborted the transaction.
     let id = id_in(half(1));
     let part = Transaction { id: id.clone(), ..tx(0, &[0]) };
-    assert!(matches!(bench.begin(part.clone(), false), Verdict::TxState { .. }));
+    assert_matches!(bench.begin(part.clone(), false), Verdict::TxState { .. });
     bench.entry();
     let told = |outcome| {
         let record = TxRecord { outcome, fingerprint: 0, decided_at: TxClock(5) };
@@ -217,7 +218,7 @@ fn what_came_to_nothing_elsewhere_is_not_noted_before_it_has_ended_here() {
         "not in this entry"
     );
     bench.entry();
-    assert!(matches!(bench.change(told(TxOutcome::Aborted)), Verdict::OwnershipChanged { .. }));
+    assert_matches!(bench.change(told(TxOutcome::Aborted)), Verdict::OwnershipChanged { .. });
     bench.entry();
     // A late duplicate finds that the transaction was aborted.
     let Verdict::TxState { standing, .. } = bench.begin(part, false) else { panic!("it is known") };
@@ -230,7 +231,7 @@ fn what_chunks_tell_of_transactions_is_known_before_it_is_applied() {
     bench.step(OwnershipStep::StartImport { slice: half(0), from: TO, epoch: 1 });
     let step = OwnershipStep::Open { epoch: 1 };
     let open = OwnershipCommand::Open { step, ceiling: TxClock(1), horizons: Vec::new() };
-    assert!(matches!(bench.change(open), Verdict::OwnershipChanged { .. }));
+    assert_matches!(bench.change(open), Verdict::OwnershipChanged { .. });
     bench.entry();
     bench.step(OwnershipStep::StartImport { slice: half(1), from: TO, epoch: 2 });
     let record = |outcome| TxRecord { outcome, fingerprint: 0, decided_at: TxClock(5) };
@@ -238,7 +239,7 @@ fn what_chunks_tell_of_transactions_is_known_before_it_is_applied() {
     let records = vec![(id.clone(), record(TxOutcome::GivenUp { attempt: 1 }))];
     let step = OwnershipStep::ImportChanges { epoch: 2, items: Bytes::new() };
     let command = OwnershipCommand::Step { step, records };
-    assert!(matches!(bench.change(command.clone()), Verdict::OwnershipChanged { .. }));
+    assert_matches!(bench.change(command.clone()), Verdict::OwnershipChanged { .. });
     // A second step must wait for the next entry.
     assert_eq!(bench.change(command), Verdict::Reread);
     let Verdict::TxState { standing, .. } = bench.begin(tx(0, &[0]), true) else { panic!("it was given up") };

@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::engine::Keyspace::{Head, Past};
+use std::assert_matches;
 
 const ROWS: u64 = 400;
 const VALUE_BYTES: u64 = 1000;
@@ -96,7 +97,7 @@ fn the_last_values_of_a_file_return_to_the_tables_and_a_delayed_write_loses_noth
     let delayed = moving(&engine, ROWS - 1);
     drop_below(&engine, ROWS - 10);
     engine.collect_blobs(&|_| true).unwrap();
-    assert!(matches!(engine.peek(&key(ROWS - 2)).unwrap(), Some(Peeked::Value(_))));
+    assert_matches!(engine.peek(&key(ROWS - 2)).unwrap(), Some(Peeked::Value(_)));
     engine.compact(Head).unwrap();
     // Only the delayed batch points to the file now.
     assert_eq!(engine.collect_blobs(&|_| true).unwrap(), 10 * VALUE_BYTES);
@@ -185,10 +186,10 @@ fn damage_to_a_blob_file_is_never_read_as_a_value_or_as_a_missing_row() {
     let assert_detected = |what: &str| match LsmEngine::open(dir.path(), quiet()) {
         Ok(engine) => {
             drop_below(&engine, 0);
-            assert!(matches!(everything(&engine), Err(EngineError::Damaged { .. })), "{what}");
+            assert_matches!(everything(&engine), Err(EngineError::Damaged { .. }), "{what}");
             assert_eq!(engine.verify().unwrap().damaged.len(), 1, "{what}");
         }
-        Err(error) => assert!(matches!(error, EngineError::Damaged { .. }), "{what}: {error}"),
+        Err(error) => assert_matches!(error, EngineError::Damaged { .. }, "{what}: {error}"),
     };
     let index = (ROWS * (VALUE_BYTES + 8)) as usize;
     for at in [0, 500, 1003].into_iter().chain(index..index + 8).chain(content.len() - 44..content.len()) {

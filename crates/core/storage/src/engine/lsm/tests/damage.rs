@@ -1,6 +1,7 @@
 //! Corruption tests, which damage each file in a store by flipping bits or truncating it.
 
 use super::*;
+use std::assert_matches;
 use std::path::PathBuf;
 
 /// Creates a store in which each tree has several tables, spread over the first and last levels.
@@ -148,7 +149,7 @@ fn a_file_that_is_missing_is_noticed() {
         let target = dir.path().join(file.strip_prefix(original.path()).unwrap());
         std::fs::remove_file(&target).unwrap();
         let error = LsmEngine::open(dir.path(), quiet()).map(|_| ()).unwrap_err();
-        assert!(matches!(error, EngineError::Damaged { .. }), "{}: {error:?}", target.display());
+        assert_matches!(error, EngineError::Damaged { .. }, "{}: {error:?}", target.display());
     }
 }
 
@@ -170,7 +171,7 @@ fn a_newer_format_is_refused_with_both_versions() {
     let newer = skein_files::Kind { name: "skein-store", format: 7, bytes_max: 0 };
     skein_files::replace(&dir.path().join("STORE"), newer, b"").unwrap();
     let refused = LsmEngine::open(dir.path(), quiet()).map(|_| ()).unwrap_err();
-    assert!(matches!(refused, EngineError::UnsupportedFormat { found: 7, supported: 2, .. }), "{refused:?}");
+    assert_matches!(refused, EngineError::UnsupportedFormat { found: 7, supported: 2, .. });
 }
 
 #[test]

@@ -21,9 +21,10 @@ const SEED: &str = "000102030405060708090a0b0c0d0e0f";
 
 /// The path to the `worker` example, which `cargo test` builds unless `--test` is given.
 fn program() -> PathBuf {
-    let program = std::env::current_exe().unwrap().parent().unwrap().with_file_name("examples/worker");
-    assert!(program.exists(), "run `cargo build -p skein-worker --example worker` first");
-    program
+    // Cargo does not specify how deep a test binary is below the profile's directory.
+    let test = std::env::current_exe().unwrap();
+    let program = test.ancestors().map(|dir| dir.join("examples/worker")).find(|path| path.is_file());
+    program.expect("run `cargo build -p skein-worker --example worker` first")
 }
 
 struct Worker(Child);

@@ -3,8 +3,8 @@
 use postcard::{DecodeError, DeserializerError, UnexpectedEnd};
 use serde::{Deserialize, Serialize};
 
-/// Encodes a value after one byte that identifies its format. The result is empty if the value has a
-/// sequence of unknown length, which postcard cannot encode.
+/// Encodes a value after one byte that identifies its format. The result is empty if the value has
+/// a sequence of unknown length, which postcard cannot encode.
 pub fn encode_tagged(tag: u8, value: &impl Serialize) -> Vec<u8> {
     let mut bytes = vec![tag];
     postcard::to_extend(value, &mut bytes).map(|()| bytes).unwrap_or_default()
@@ -14,7 +14,7 @@ pub fn encode_tagged(tag: u8, value: &impl Serialize) -> Vec<u8> {
 ///
 /// # Errors
 ///
-/// Returns a description of the problem if the input is truncated or invalid, or has trailing bytes.
+/// Describes the problem if the input is truncated or invalid, or has trailing bytes.
 pub fn decode<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Result<T, String> {
     match postcard::take_from_bytes(bytes) {
         Ok((value, [])) => Ok(value),

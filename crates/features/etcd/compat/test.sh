@@ -109,10 +109,10 @@ go_from_sid() {
     tar xf etcd_*.orig.tar.* -C etcd --strip-components 1
 }
 
-mapfile -t requirements <requirements.txt
+mapfile -t requirements < <(grep -v '^#' requirements.txt)
 provide etcd etcd_from_sid
 if [ "$marker" = long ]; then
-    mapfile -t -O ${#requirements[@]} requirements <requirements-long.txt
+    mapfile -t -O ${#requirements[@]} requirements < <(grep -v '^#' requirements-long.txt)
     provide kubernetes from_conda kubernetes-server=1.34.3 kubernetes-client=1.34.3
     provide go go_from_sid
     provide python-long from_pypi "${requirements[@]}"

@@ -50,7 +50,7 @@ export async function read(router, table, key, at, limit) {
     const [time, readTime] = [response.time("value-txclock"), response.time("read-txclock")];
     const [author, expiresIn] = [response.header("value-by"), response.number("expires-in")];
     /** @type {Version} */
-    const version = { content, time, readTime, ...(author && { author }) };
+    const version = { content, time, readTime, ...(author && { author: decodeURIComponent(author) }) };
     if (expiresIn !== undefined) version.expires = readTime + 1e6 * expiresIn;
     router.cache.put(table.name, key, version);
     return version;

@@ -28,6 +28,14 @@ function unite(peers) {
   for (const peer of peers) peer.flock = flock;
 }
 
+test("the author of a row is percent-decoded", async (t) => {
+  const reply = row(1, 2);
+  reply.headers["value-by"] = "acme:jos%C3%A9 100%25";
+  const peer = await stage(t, () => reply);
+  const { author } = await (await connect(peer.address)).table("t").get("a");
+  assert.equal(author, "acme:josé 100%");
+});
+
 test("a write goes to its leader, under an ID of the same cohort", async (t) => {
   const peers = [await stage(t, () => written), await stage(t, () => written)];
   unite(peers);

@@ -16,7 +16,7 @@ use skein_server::http::headers::{CATALOG_READ, RequestHeaders, clip};
 use skein_server::http::json::push_entry;
 use skein_server::http::params::{Place, decoded, encode, parameters, same_path};
 use skein_server::http::problem::{HttpResult, Kind, Problem};
-use skein_server::http::reply::{empty, put_version_tag, whole};
+use skein_server::http::reply::{empty, put_version_tag, text_value, whole};
 use skein_server::http::request_body::{BodyLimit, RequestBody, read_body};
 use skein_server::http::value::{checked_value, content_type, counted, put_value};
 use std::time::Duration;
@@ -281,9 +281,8 @@ pub(crate) async fn list(view: &View<'_>, path: &str, query: Option<&str>) -> Ht
     out.extend_from_slice(b"]");
     let mut response = whole("application/json", permit.hold(out.freeze()));
     put_read(&mut response, freshness);
-    if let (false, Some(after)) = (complete, &after)
-        && let Ok(link) = HeaderValue::try_from(next_link(path, &params, &prefix, after, freshness))
-    {
+    if let (false, Some(after)) = (complete, &after) {
+        let link = text_value(&next_link(path, &params, &prefix, after, freshness));
         response.headers_mut().insert(LINK, link);
     }
     Ok(response)

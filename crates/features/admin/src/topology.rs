@@ -11,7 +11,7 @@ use skein_server::View;
 use skein_server::http::conditions::Conditions;
 use skein_server::http::headers::RequestHeaders;
 use skein_server::http::problem::{HttpResult, Kind, Problem};
-use skein_server::http::reply::{empty, whole};
+use skein_server::http::reply::{empty, text_value, whole};
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::time::Duration;
@@ -120,9 +120,7 @@ pub(crate) async fn topology(view: &View<'_>, headers: &RequestHeaders<'_>) -> H
         whole("application/json", bytes)
     };
     // The ETag is weak, because two responses with the same tag may differ in the commit index.
-    if let Ok(tag) = HeaderValue::try_from(format!("W/\"0x{digest:X}\"")) {
-        response.headers_mut().insert(ETAG, tag);
-    }
+    response.headers_mut().insert(ETAG, text_value(&format!("W/\"0x{digest:X}\"")));
     response.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static("no-cache"));
     Ok(response)
 }

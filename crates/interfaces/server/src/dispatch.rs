@@ -12,7 +12,7 @@ use crate::http::conditions::latest_in_headers;
 use crate::http::headers::{RequestHeaders, SERVER_TX_CLOCK, X_REQUEST_ID, clip, sane_request_id};
 use crate::http::params::{Place, RawParams, key_bytes};
 use crate::http::problem::{HttpResult, Kind, Problem};
-use crate::http::reply::{empty, number_value};
+use crate::http::reply::{empty, number_value, text_value};
 use crate::http::request_body::{RequestBody, UnreadBody, discard};
 use crate::http::route::{Label, Needs, Port, Verb};
 use crate::http::rows::RowName;
@@ -129,11 +129,8 @@ async fn handle(
     if matches!(verb, Verb::Get | Verb::Head) {
         caching::complete(&mut response, label == Label::ROW, || state.asks_for_users());
     }
-    if verb == Verb::Options
-        && parts.uri.path() == ports::PATH
-        && response.status().is_success()
-        && let Ok(value) = HeaderValue::from_str(&describe_ports(&state.config, port).to_string())
-    {
+    if verb == Verb::Options && parts.uri.path() == ports::PATH && response.status().is_success() {
+        let value = text_value(&describe_ports(&state.config, port).to_string());
         response.headers_mut().insert(ports::HEADER, value);
     }
     let headers = response.headers_mut();

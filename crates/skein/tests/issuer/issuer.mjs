@@ -1,12 +1,13 @@
-// An OpenID Connect server. Its clients `ann` and `bob` log in for themselves, so a test needs no
-// browser. A token's resource is `urn:skein:ALG`, which chooses the signature; the audience is
-// always `skein`. Prints its URL, and serves until its standard input ends.
+// An OpenID Connect server. Its clients log in for themselves, so a test needs no browser. A
+// token's resource is `urn:skein:ALG`, which chooses the signature; the audience is always `skein`.
+// Prints its URL, and serves until its standard input ends.
 import { createServer } from "node:http";
 import { generateKeyPair } from "node:crypto";
 import { promisify } from "node:util";
 import Provider from "oidc-provider";
 
-const groups = { ann: ["clerk"], bob: [] };
+const groups = { ann: ["clerk"], bob: [], jose: ["clerk"] };
+const subjects = { jose: "josé 100%" };
 const kinds = [
   ["RS256", "rsa", { modulusLength: 2048 }],
   ["ES256", "ec", { namedCurve: "P-256" }],
@@ -42,6 +43,13 @@ const provider = new Provider(url, {
         accessTokenTTL: 600,
         jwt: { sign: { alg: resource.split(":").at(-1) } },
       }),
+    },
+  },
+  formats: {
+    customizers: {
+      jwt(_, token, { payload }) {
+        payload.sub = subjects[token.clientId] ?? payload.sub;
+      },
     },
   },
   extraTokenClaims: (_, token) => ({ groups: groups[token.clientId] }),

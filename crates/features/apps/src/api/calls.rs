@@ -14,7 +14,7 @@ use skein_server::View;
 use skein_server::http::headers::{RequestHeaders, clip};
 use skein_server::http::params::{Place, key_bytes, pairs, parameters, text, time};
 use skein_server::http::problem::{HttpResult, Kind, Problem, json_response};
-use skein_server::http::reply::{empty, whole};
+use skein_server::http::reply::{empty, text_value, whole};
 use skein_server::http::request_body::{BodyLimit, RequestBody, read_body};
 use skein_server::http::value::{checked_value, content_type, counted, put_value};
 use skein_server::route::Verb;
@@ -151,8 +151,7 @@ fn parameters_as_data(query: Option<&str>) -> HttpResult<Value> {
 }
 
 fn location(app: &str, run: RunId) -> HeaderValue {
-    // The conversion cannot fail, because the name came from a URL path and is a valid app name.
-    HeaderValue::try_from(format!("/{app}@?run={run}")).unwrap_or(HeaderValue::from_static("/"))
+    text_value(&format!("/{app}@?run={run}"))
 }
 
 fn accepted(app: &str, run: RunId) -> http::Response<skein_server::http::body::Body> {

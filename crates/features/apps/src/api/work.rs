@@ -3,12 +3,12 @@
 
 use super::permissions;
 use crate::{Call, CallId, REPORT_BYTES_MAX, Reported};
-use http::{HeaderValue, StatusCode};
+use http::StatusCode;
 use skein_server::View;
 use skein_server::http::headers::RequestHeaders;
 use skein_server::http::params::encode;
 use skein_server::http::problem::{HttpResult, Kind, Problem};
-use skein_server::http::reply::{JSON, empty, whole};
+use skein_server::http::reply::{JSON, empty, text_value, whole};
 use skein_server::http::request_body::{BodyLimit, RequestBody, read_body};
 use skein_server::http::value::put_value;
 use std::time::Duration;
@@ -63,7 +63,7 @@ pub(super) async fn work(
     let key = key.map(|key| ("key", encode(&key).to_string()));
     let caller = caller.map(|name| ("caller", encode(name.as_bytes()).to_string()));
     for (name, text) in named.into_iter().chain(key).chain(caller) {
-        HeaderValue::try_from(text).map(|value| response.headers_mut().insert(name, value)).ok();
+        response.headers_mut().insert(name, text_value(&text));
     }
     Ok(response)
 }

@@ -93,7 +93,8 @@ impl Fetcher {
         for (name, value) in
             headers.iter().filter(|(name, _)| !OWN_HEADERS.contains(&&*name.to_ascii_lowercase()))
         {
-            request = request.header(name, value);
+            // A string would be restricted to ASCII.
+            request = request.header(name, value.as_bytes());
         }
         let request = request.body(Full::new(body.map_or_else(Bytes::new, |body| body.bytes)))?;
         let (mut sender, _) = skein_client::http1(socket).await?;

@@ -37,9 +37,8 @@ pub(super) async fn get(Request { view, verb, name, query, headers, .. }: Reques
     view.audit_read(table, &key, None);
     let latest = geo.latest(&group.name, (table, key.clone()), Instant::now() + WITHIN).await?;
     view.check(&action)?;
-    let mut more =
-        Vec::from_iter(header(COPIES, copies_text(&CopiesReport { reached: true, cells: latest.cells })));
-    let origin = latest.version.as_ref().and_then(|it| header(ORIGIN_TX_CLOCK, it.origin));
+    let mut more = vec![header(COPIES, copies_text(&CopiesReport { reached: true, cells: latest.cells }))];
+    let origin = latest.version.as_ref().map(|it| header(ORIGIN_TX_CLOCK, it.origin));
     let mut response = match latest.version.and_then(|it| Some((it.origin, it.value?))) {
         // Only the replication link can fetch the chunks of a large value, so wait for the write to
         // be replicated and then read it locally. That read may find an even newer version.

@@ -41,9 +41,9 @@ impl Replication for Geo {
         with_lag: bool,
     ) -> BoxFuture<'a, HttpResult<GeoHeaders>> {
         Box::pin(async move {
-            let origin = self.origin_of(*table, key, reply).await?.and_then(|it| header(ORIGIN_TX_CLOCK, it));
+            let origin = self.origin_of(*table, key, reply).await?.map(|it| header(ORIGIN_TX_CLOCK, it));
             let lag = if with_lag { self.lag_of(*table, key).await? } else { None };
-            let lag = lag.and_then(|lag| header(CELL_LAG, format!("{}ms", lag.as_millis())));
+            let lag = lag.map(|lag| header(CELL_LAG, format!("{}ms", lag.as_millis())));
             Ok(origin.into_iter().chain(lag).collect())
         })
     }
@@ -60,7 +60,7 @@ impl Replication for Geo {
                 if !report.reached {
                     *response.status_mut() = StatusCode::ACCEPTED;
                 }
-                response.headers_mut().extend(header(COPIES, copies_text(&report)));
+                response.headers_mut().extend([header(COPIES, copies_text(&report))]);
             })
         }))
     }

@@ -38,7 +38,7 @@ pub(crate) async fn send(
     };
     if let Some(range) = &range {
         *response.status_mut() = StatusCode::PARTIAL_CONTENT;
-        response.headers_mut().extend(ranges::content_range(range, size).map(|it| (CONTENT_RANGE, it)));
+        response.headers_mut().insert(CONTENT_RANGE, ranges::content_range(range, size));
     }
     let range = range.unwrap_or(0..size);
     if value.large_size().is_none() {

@@ -3,6 +3,7 @@
 use http::header::{CONTENT_RANGE, HeaderValue};
 use skein_server::http::headers::{RequestHeaders, clip};
 use skein_server::http::problem::{HttpResult, Kind, Problem};
+use skein_server::http::reply::text_value;
 use std::ops::Range;
 
 /// The requested byte range of a version with this ETag and size. `None` means the whole value, and
@@ -42,19 +43,16 @@ fn parse(header: &str, size: u64) -> Option<Range<u64>> {
 
 /// The error for a range that starts past the end of the value.
 pub(super) fn beyond(size: u64) -> Box<Problem> {
-    let problem = Problem::new(
+    Problem::new(
         Kind::BadRange,
         format!("The range is beyond the end of the value, which is {size} bytes long. Nothing changed."),
-    );
-    match HeaderValue::try_from(format!("bytes */{size}")) {
-        Ok(value) => problem.header(CONTENT_RANGE, value),
-        Err(_) => problem,
-    }
+    )
+    .header(CONTENT_RANGE, text_value(&format!("bytes */{size}")))
 }
 
 /// The `Content-Range` header of a response.
-pub(super) fn content_range(range: &Range<u64>, size: u64) -> Option<HeaderValue> {
-    HeaderValue::try_from(format!("bytes {}-{}/{size}", range.start, range.end - 1)).ok()
+pub(super) fn content_range(range: &Range<u64>, size: u64) -> HeaderValue {
+    text_value(&format!("bytes {}-{}/{size}", range.start, range.end - 1))
 }
 
 /// The `Content-Range` header of a PUT.

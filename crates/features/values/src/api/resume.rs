@@ -17,7 +17,7 @@ use skein_server::http::body::Body;
 use skein_server::http::headers::{RequestHeaders, TRANSACTION_ID, clip};
 use skein_server::http::params::{encode, same_path};
 use skein_server::http::problem::{HttpResult, Kind, Problem};
-use skein_server::http::reply::{empty, number_value};
+use skein_server::http::reply::{empty, number_value, text_value};
 use skein_server::http::request_body::{Pieces, RequestBody};
 use skein_server::http::rows::{RowName, WriteOptions};
 use skein_server::http::value::{JSON_VALUE, checked_value};
@@ -272,19 +272,14 @@ pub(crate) async fn begin(
         None => {}
     }
     upload.put(None, Some((&resumed.name, session.value()))).await?;
-    let location =
-        HeaderValue::try_from(format!("{}?{key}upload={id}", same_path(path))).map(|it| (LOCATION, it));
+    let location = text_value(&format!("{}?{key}upload={id}", same_path(path)));
     let mut response = match resumed.add(session, upload, headers, &mut pieces).await {
         Ok(response) => response,
-        Err(mut problem) => {
-            problem.headers.extend(location);
-            return Err(problem);
-        }
+        Err(problem) => return Err(problem.header(LOCATION, location)),
     };
     if response.status() == StatusCode::NO_CONTENT {
         *response.status_mut() = StatusCode::CREATED;
-        let id = HeaderValue::try_from(id.to_string()).map(|id| (TRANSACTION_ID, id));
-        response.headers_mut().extend(location.into_iter().chain(id));
+        response.headers_mut().extend([(LOCATION, location), (TRANSACTION_ID, text_value(&id.to_string()))]);
     }
     Ok(response)
 }

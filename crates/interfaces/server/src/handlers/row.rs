@@ -8,7 +8,7 @@ use crate::http::headers::{
     EXPIRES_IN, READ_TX_CLOCK, RequestHeaders, TRANSACTION_ID, VALUE_BY, VALUE_TX_CLOCK, clip,
 };
 use crate::http::problem::{HttpResult, Kind, Problem};
-use crate::http::reply::{date_value, empty, number_value, put_version};
+use crate::http::reply::{date_value, empty, number_value, put_version, text_value};
 use crate::http::request_body::{BodyLimit, RequestBody, read_body};
 use crate::http::route::Verb;
 use crate::http::rows::{GeoHeaders, RowName, WriteOptions, add_headers};
@@ -128,7 +128,7 @@ fn show_read(
     condition: Option<TxClock>,
     conditions: Conditions,
 ) -> HttpResult<(Response<Body>, Option<Value>)> {
-    let author = view.author_of(&reply.info).and_then(|name| HeaderValue::try_from(name).ok());
+    let author = view.author_of(&reply.info).map(|name| text_value(&name.replace('%', "%25")));
     let Some(value) = reply.value else {
         let problem = Problem::new(
             Kind::RowNotFound,
@@ -369,7 +369,7 @@ pub(crate) async fn commit(
     let in_group = view.plan_write(&ops, headers)?;
     let id_from_client = client_id.is_some();
     let id = client_id.unwrap_or_else(|| view.draw_tx_id(&ops));
-    let id_value = HeaderValue::try_from(id.to_string()).ok();
+    let id_value = text_value(&id.to_string());
     // Keep a single-row write's preconditions for the error message. The list is usually empty, so
     // cloning it is cheap.
     let expect = if let [op] = &ops[..] { op.expect.clone() } else { Vec::new() };
@@ -389,9 +389,7 @@ pub(crate) async fn commit(
             } else {
                 headers.insert(&VALUE_TX_CLOCK, number_value(time.0));
             }
-            if let Some(id) = id_value {
-                headers.insert(TRANSACTION_ID, id);
-            }
+            headers.insert(TRANSACTION_ID, id_value);
             if let Some(value) = changed {
                 // Attach the updated value, so that `show` can add it to the response body.
                 response.extensions_mut().insert(value);
@@ -414,8 +412,8 @@ pub(crate) async fn commit(
         Ok(TxOutcome::Aborted) => aborted(),
         Err(problem) => problem,
     };
-    if let Some(id) = id_value.filter(|_| !problem.headers.iter().any(|(name, _)| *name == TRANSACTION_ID)) {
-        problem.headers.push((TRANSACTION_ID, id));
+    if !problem.headers.iter().any(|(name, _)| *name == TRANSACTION_ID) {
+        problem.headers.push((TRANSACTION_ID, id_value));
     }
     Err(problem)
 }

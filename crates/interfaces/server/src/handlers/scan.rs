@@ -6,7 +6,7 @@ use crate::http::headers::{READ_TX_CLOCK, RequestHeaders};
 use crate::http::json::{Format, push_row};
 use crate::http::params::{RawParams, encode, flag, integer, same_path, text, time};
 use crate::http::problem::{HttpResult, Problem};
-use crate::http::reply::{JSON, number_value, whole};
+use crate::http::reply::{JSON, number_value, text_value, whole};
 use crate::http::rows::{GeoHeaders, add_headers};
 use crate::state::users::{Authors, LongRead};
 use crate::state::view::View;
@@ -328,9 +328,7 @@ async fn page(mut scan: Rows, mut writer: Writer, limit: i32, link: NextLink<'_>
     }
     let mut response = whole(writer.format.media_type(), meter.hold(writer.out.freeze()));
     if let Some(link) = next {
-        let value = HeaderValue::from_bytes(link.as_bytes())
-            .map_err(|_| Problem::bad_request("The request path cannot be encoded in a Link header."))?;
-        response.headers_mut().insert(LINK, value);
+        response.headers_mut().insert(LINK, text_value(&link));
     }
     Ok(response)
 }

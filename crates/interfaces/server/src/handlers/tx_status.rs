@@ -4,11 +4,10 @@ use crate::handlers::row::aborted;
 use crate::http::headers::{RequestHeaders, TRANSACTION_ID, VALUE_TX_CLOCK};
 use crate::http::params::{flag, parameter};
 use crate::http::problem::{HttpResult, Kind, Problem};
-use crate::http::reply::{empty, number_value};
+use crate::http::reply::{empty, number_value, text_value};
 use crate::http::rows::add_headers;
 use crate::state::view::View;
 use http::StatusCode;
-use http::header::HeaderValue;
 use skein_cell::{RequestError, TxStatus};
 
 /// Returns the outcome of a transaction. Without the `look` parameter, an undecided transaction is
@@ -21,7 +20,7 @@ pub(crate) async fn tx_status(
     let id = headers.transaction_id()?.ok_or_else(|| {
         Problem::bad_request("The Transaction-ID header is missing. Send the ID of the transaction.")
     })?;
-    let said = HeaderValue::try_from(id.to_string()).ok();
+    let said = text_value(&id.to_string());
     let status = match flag("look", parameter(query, "look"))? {
         true => view.transaction_status(&id).await?,
         false => view.settle_transaction(&id).await?.map(Some),
@@ -46,18 +45,10 @@ pub(crate) async fn tx_status(
             let mut response = empty(StatusCode::OK);
             let headers = response.headers_mut();
             headers.insert(&VALUE_TX_CLOCK, number_value(time.0));
-            if let Some(id) = said {
-                headers.insert(TRANSACTION_ID, id);
-            }
+            headers.insert(TRANSACTION_ID, said);
             add_headers(&mut response, view.describe_write(time));
             Ok(response)
         }
-        Some(TxStatus::Aborted) => {
-            let problem = aborted();
-            Err(match said {
-                Some(id) => problem.header(TRANSACTION_ID, id),
-                None => problem,
-            })
-        }
+        Some(TxStatus::Aborted) => Err(aborted().header(TRANSACTION_ID, said)),
     }
 }

@@ -94,7 +94,7 @@ pub(crate) async fn watch(
     headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-store, no-transform"));
     // Without this header nginx would hold events back until a buffer is full.
     headers.insert(&X_ACCEL_BUFFERING, HeaderValue::from_static("no"));
-    headers.extend(header(TABLE_ID.clone(), table));
+    headers.extend([header(TABLE_ID.clone(), table)]);
     headers.insert(VARY, HeaderValue::from_static("Accept"));
     add_headers(&mut response, more);
     Ok(response)

@@ -56,10 +56,7 @@ fn refused(refusal: Refusal, said: String) -> Box<Problem> {
     match refusal {
         Refusal::Stale { current, .. } | Refusal::Exists { version: current, .. } => {
             let problem = nothing(Kind::Stale).member("version", current);
-            match version_tag(current) {
-                Some(tag) if 0 < current => problem.header(ETAG, tag),
-                _ => problem,
-            }
+            if 0 < current { problem.header(ETAG, version_tag(current)) } else { problem }
         }
         Refusal::Missing { .. } => nothing(Kind::Stale).member("version", 0),
         Refusal::NotBootstrapped => nothing(Kind::NoAtlas),

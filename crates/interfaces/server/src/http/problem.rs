@@ -3,7 +3,7 @@
 use crate::http::body::Body;
 use crate::http::headers::{RETRY_AFTER, TRANSACTION_ID};
 use crate::http::json::push_string;
-use crate::http::reply::{JSON, number_value, version_tag, whole};
+use crate::http::reply::{JSON, number_value, text_value, version_tag, whole};
 use bytes::{Bytes, BytesMut};
 use http::header::{CONNECTION, CONTENT_TYPE, ETAG, HeaderName, HeaderValue};
 use http::{Response, StatusCode};
@@ -192,11 +192,7 @@ impl Problem {
 
     /// Adds the current version of the atlas, the schema or a key.
     pub fn version(self: Box<Self>, version: u64) -> Box<Problem> {
-        let problem = self.member("version", version);
-        match version_tag(version) {
-            Some(tag) => problem.header(ETAG, tag),
-            None => problem,
-        }
+        self.member("version", version).header(ETAG, version_tag(version))
     }
 
     /// A problem with status 503 and the header `Retry-After`.
@@ -378,10 +374,7 @@ impl From<RequestError> for Box<Problem> {
                          retry it safely."
                     ),
                 );
-                match HeaderValue::try_from(id.to_string()) {
-                    Ok(value) => problem.header(TRANSACTION_ID, value),
-                    Err(_) => problem,
-                }
+                problem.header(TRANSACTION_ID, text_value(&id.to_string()))
             }
             RequestError::Gone { oldest } => {
                 let date = skein_api::format::moment(oldest);

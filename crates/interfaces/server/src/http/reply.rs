@@ -6,7 +6,9 @@ use bytes::Bytes;
 use http::header::{CONTENT_TYPE, ETAG, HeaderMap, HeaderValue, LAST_MODIFIED};
 use http::{Response, StatusCode};
 use httpdate::HttpDate;
+use percent_encoding::{CONTROLS, utf8_percent_encode};
 use skein_model::TxClock;
+use std::borrow::Cow;
 use std::cell::RefCell;
 use std::io::Write;
 use std::time::{Duration, UNIX_EPOCH};
@@ -24,6 +26,13 @@ const DATE_BYTES: usize = 29;
 pub fn number_value(number: u64) -> HeaderValue {
     // Formatting on the stack needs one allocation, whereas `HeaderValue::from(u64)` needs two.
     HeaderValue::from_bytes(itoa::Buffer::new().format(number).as_bytes()).unwrap_or_else(|_| number.into())
+}
+
+/// Text as a header value. Control characters and characters outside ASCII are percent-encoded, so
+/// the conversion cannot fail. `%` is unchanged, because the text may be a URL.
+pub fn text_value(text: &str) -> HeaderValue {
+    let escaped = Cow::from(utf8_percent_encode(text, CONTROLS));
+    HeaderValue::from_str(&escaped).expect("the text is printable ASCII")
 }
 
 /// Seconds since the Unix epoch as an HTTP date. `None` after the year 9999.
@@ -55,15 +64,13 @@ pub(crate) fn etag_value(time: TxClock) -> Option<HeaderValue> {
 }
 
 /// The ETag of the atlas, the schema or a key: a decimal version number, quoted.
-pub(crate) fn version_tag(version: u64) -> Option<HeaderValue> {
-    HeaderValue::try_from(format!("\"{version}\"")).ok()
+pub(crate) fn version_tag(version: u64) -> HeaderValue {
+    text_value(&format!("\"{version}\""))
 }
 
 /// Adds the version of the atlas, the schema or a key.
 pub fn put_version_tag(response: &mut Response<Body>, version: u64) {
-    if let Some(tag) = version_tag(version) {
-        response.headers_mut().insert(ETAG, tag);
-    }
+    response.headers_mut().insert(ETAG, version_tag(version));
 }
 
 /// Adds the version of a row as `Value-TxClock`, `ETag` and `Last-Modified`.

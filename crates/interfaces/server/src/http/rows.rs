@@ -1,6 +1,7 @@
 //! Row names and write options in requests, and replication headers in responses.
 
 use crate::http::body::Body;
+use crate::http::reply::text_value;
 use bytes::Bytes;
 use http::Response;
 use http::header::{HeaderName, HeaderValue};
@@ -39,9 +40,9 @@ pub struct WriteOptions {
 /// The additional response headers for replicated rows.
 pub type GeoHeaders = Vec<(HeaderName, HeaderValue)>;
 
-/// Builds a header, or returns `None` if the text is not a valid header value.
-pub fn header(name: HeaderName, value: impl ToString) -> Option<(HeaderName, HeaderValue)> {
-    Some((name, HeaderValue::try_from(value.to_string()).ok()?))
+/// Builds a header; see [`text_value`].
+pub fn header(name: HeaderName, value: impl ToString) -> (HeaderName, HeaderValue) {
+    (name, text_value(&value.to_string()))
 }
 
 /// Adds headers to a response.

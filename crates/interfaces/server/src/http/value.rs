@@ -101,7 +101,7 @@ pub fn put_value(response: &mut Response<Body>, value: Value) {
         }
         ContentType::Other(name) | ContentType::Large(name) => {
             headers.insert(ACCEPT_RANGES, HeaderValue::from_static("bytes"));
-            if let Ok(name) = HeaderValue::from_str(name) {
+            if let Ok(name) = HeaderValue::from_bytes(name.as_bytes()) {
                 headers.insert(CONTENT_TYPE, name);
             }
             // A browser must not sniff a stored value as a more dangerous type, and scripts in the

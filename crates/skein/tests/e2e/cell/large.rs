@@ -76,6 +76,17 @@ fn a_film_goes_up_and_down_through_a_follower_and_survives_resharding_and_a_deat
 }
 
 #[test]
+fn the_location_of_an_upload_is_encoded_even_if_the_request_path_is_not() {
+    let ground = Ground::new();
+    let peer = super::backups::solo(&super::backups::path(&ground, "db"), &[]);
+    peer.command(&["table", "create", "films"]);
+    let first = [FILM, ("Upload-Complete", "?0"), ("Transaction-ID", "f1")];
+    let location = "Am%C3%A9lie?upload=f1";
+    assert_eq!(send(&peer, "PUT", "/films/Amélie", &first, b"ab").said("location"), location);
+    assert_eq!(send(&peer, "HEAD", &format!("/films/{location}"), &[], b"").number("upload-offset"), 2);
+}
+
+#[test]
 fn an_upload_that_is_cut_a_hundred_times_ends_with_the_same_bytes() {
     let ground = Ground::new();
     let mut peers = Vec::from(ground.cell_of_three(&[]));

@@ -158,6 +158,12 @@ fn a_token_of_an_openid_connect_server_identifies_a_user_with_its_roles() {
         let read = cell.data(&ann, "GET", "/orders/1", "");
         assert_eq!((read.status, read.header("value-by")), (200, Some("acme:ann")));
     }
+    let jose = provider.token("jose", "ES256");
+    for (method, body, status) in [("PUT", "1", 200), ("DELETE", "", 404)] {
+        assert_eq!(cell.data(&jose, method, "/orders/3", body).status, 200);
+        let read = cell.data(&jose, "GET", "/orders/3", "");
+        assert_eq!((read.status, read.header("value-by")), (status, Some("acme:jos%C3%A9 100%25")));
+    }
     let (ann, bob) = (provider.token("ann", "ES256"), provider.token("bob", "ES256"));
     // bob has no role.
     problem(&cell.data(&bob, "GET", "/orders/1", ""), 403, "forbidden");

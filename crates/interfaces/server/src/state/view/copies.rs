@@ -33,7 +33,7 @@ impl View<'_> {
                          again here."
                     ),
                 );
-                problem.headers.extend(header(CELL, own));
+                problem.headers.push(header(CELL, own));
                 Err(problem)
             }
             Err(why) => Err(Problem::bad_request(format!("Bad Cell: {} ({why})", clip(&text)))),
@@ -94,7 +94,7 @@ impl View<'_> {
             self.replication()?.await_readable(self, keys, headers.after).await?;
         }
         let vary = (VARY, HeaderValue::from_static("Cell, After"));
-        let cell = (!keys.is_empty()).then(|| header(CELL, self.state.cell.cell())).flatten();
+        let cell = (!keys.is_empty()).then(|| header(CELL, self.state.cell.cell()));
         Ok(cell.map_or_else(Vec::new, |cell| vec![cell, vary]))
     }
 
@@ -138,7 +138,7 @@ impl View<'_> {
             return Vec::new();
         }
         let origin = catalog.home().origin(None, time);
-        header(CELL, self.state.cell.cell()).into_iter().chain(header(ORIGIN_TX_CLOCK, origin)).collect()
+        vec![header(CELL, self.state.cell.cell()), header(ORIGIN_TX_CLOCK, origin)]
     }
 
     /// The error for a failed write. If another cell is the writer, the error identifies that cell.

@@ -2,6 +2,7 @@
 
 use super::*;
 use skein_testkit::assert_latency;
+use std::io::{BufRead, BufReader};
 use std::time::Instant;
 
 fn app(peer: &Peer, words: &[&str]) -> Value {
@@ -48,6 +49,26 @@ fn a_bug_reaches_the_caller_with_its_stack_and_is_not_retried() {
     upload(&peer, "a", &code.replace("it.missing.field", "7"));
     peer.command(&["app", "runs", "a", &run_of(&late), "--retry"]);
     becomes(&peer, "/t/done", json!(7));
+}
+
+#[test]
+fn fetch_sends_header_values_as_utf_8() {
+    let (ground, bank) = (Ground::new(), std::net::TcpListener::bind("127.0.0.1:0").unwrap());
+    let (peer, addr) = (solo(&ground, &[]), bank.local_addr().unwrap());
+    let code = format!(
+        "export const allow = {{ fetch: ['{addr}'] }}
+         export async function pay(name, flow) {{
+           await flow.step('pay', () => flow.fetch('http://{addr}/', {{ headers: {{ name }} }}))
+         }}"
+    );
+    upload(&peer, "shop", &code);
+    peer.ask("POST", "/shop@pay", &[("Prefer", "respond-async")], r#""José""#);
+    bank.set_nonblocking(true).unwrap();
+    let (request, _) = within(|| bank.accept().ok());
+    request.set_nonblocking(false).unwrap();
+    let lines = BufReader::new(request).lines().map(Result::unwrap);
+    let head = Vec::from_iter(lines.take_while(|line| !line.is_empty()));
+    assert!(head.iter().any(|line| line == "name: José"), "{head:?}");
 }
 
 const SAGA: &str = "

@@ -130,8 +130,11 @@ fn read_wanted(wanted: &Wanted) -> Result<Option<Proposal>, CliError> {
             .to_string()
             .into_bytes(),
     };
-    let cohorts = Atlas::parse_targets(&bytes)
-        .map_err(|e| wrong().because(e).next(r#"use JSON such as [{"hosts":["0x1","0x2","0x3"]}]"#))?;
+    let example = match wanted.hosts.is_empty() {
+        true => r#"use JSON such as [{"hosts":["0x1","0x2","0x3"]}]"#,
+        false => "use a list such as --hosts 0x1,0x2,0x3",
+    };
+    let cohorts = Atlas::parse_targets(&bytes).map_err(|e| wrong().because(e).next(example))?;
     let targets = cohorts.iter().map(|cohort: &Cohort| cohort.target().clone()).collect();
     Ok(Some(Proposal { targets, advice: None }))
 }

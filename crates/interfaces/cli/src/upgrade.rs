@@ -40,7 +40,7 @@ pub enum UpgradeVerb {
     )]
     Finalize {
         /// Do not ask for confirmation
-        #[arg(long, short)]
+        #[arg(long)]
         yes: bool,
     },
 }
@@ -53,8 +53,10 @@ pub async fn run(
     let mut server = connection(&admin, what)?;
     if !yes {
         let status = fetch(&mut server, &admin, what).await?;
-        let progress =
-            upgrade_progress(&status).unwrap_or_else(|| "no peer is known to run a new release".to_owned());
+        let Some(progress) = upgrade_progress(&status) else {
+            output::out("no peer is known to run a newer release; nothing changed");
+            return Ok(Exit::Done);
+        };
         output::out(format_args!(
             "cell {}: {progress}\nFinalisation cannot be undone. The previous release will not open this \
              cell's directories or later backups.",

@@ -72,6 +72,8 @@ fn the_old_release_reads_directories_and_backups_until_the_upgrade_is_finalised(
     peer.server.kill();
     let peer = start(skein());
     assert_eq!(peer.get("/table/1?key=a").text(), "1");
+    // There is nothing to confirm without a newer release.
+    assert!(peer.command(&["upgrade", "finalize"]).contains("nothing changed"));
     for (mut binary, dir, is_upgraded) in [(skein(), "restored", false), (next_release(), "upgraded", true)] {
         let output = binary.args(["restore", &path("backups"), &path(dir)]).output().unwrap();
         assert!(output.status.success(), "{}", said(&output));
@@ -80,6 +82,8 @@ fn the_old_release_reads_directories_and_backups_until_the_upgrade_is_finalised(
     peer.server.stop();
 
     let peer = start(next_release());
+    let unconfirmed = run(&["upgrade", "finalize", "--url", &peer.server.admin_url()]);
+    assert!(said(&unconfirmed).contains("cannot be undone") && !unconfirmed.status.success());
     assert_eq!(finalize(&peer), (Some(0), format!("finalised: the cell version is now {NEW}\n")));
     peer.put("/table/1?key=a", "2");
     let remedy = format!("use Skein {NEW} or later");

@@ -80,6 +80,10 @@ pub fn run(mut args: ServeArgs) -> Result<Exit, CliError> {
         })
         .and_then(|config| config.overlay(&args.settings).check(Available::detect(Path::new("/"))))
         .map_err(|e| wrong(&e))?;
+    // Later starts may lack the files, because each file is imported only once.
+    if data_dir::read_identity(&args.dir).is_err() {
+        args.import.iter().try_for_each(import::once::Load::check)?;
+    }
     let target =
         |target: &String| TargetArgs { target: target.clone(), key_file: config.backup_key_file.clone() };
     if let Some(from) = &args.restore_from {

@@ -1,7 +1,7 @@
 //! Tests of import and export, using real files and processes as well as a mock server with
 //! scripted failures.
 
-use crate::support::{Server, get, put, run, run_with_input, said};
+use crate::support::{Server, get, put, run, run_with_input, said, skein};
 use std::collections::BTreeMap;
 use std::fs;
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
@@ -220,10 +220,24 @@ fn serve_loads_a_file_once() {
     server.wait_for_line("imported 2 rows into fruit");
     put(&server.http, "/fruit/1", "\"mine\"");
     server.stop();
+    fs::remove_file(&input).unwrap();
     let server = Server::start(&["--solo", "--import", &load], &dir);
     server.wait_for_line(&format!("{} was already imported into fruit", input.display()));
     assert_eq!(get(&server.http, "/fruit/1").body, "\"mine\"");
     server.stop();
+}
+
+#[test]
+fn serve_creates_nothing_if_the_file_to_import_is_missing() {
+    let root = tempfile::tempdir().unwrap();
+    let mut serve = skein();
+    serve.args(["serve", "--solo", "--init", "--import", "fruit:id=missing.jsonl", "data"]);
+    // Without the check, the busy port would end the server with another error.
+    let busy = TcpListener::bind("127.0.0.1:0").unwrap();
+    let addr = busy.local_addr().unwrap().to_string();
+    let output = serve.args(["--http-addr", &addr]).current_dir(root.path()).output().unwrap();
+    assert!(said(&output).contains("cannot import missing.jsonl"), "{}", said(&output));
+    assert_eq!((output.status.success(), root.path().join("data").exists()), (false, false));
 }
 
 /// What the mock server does with a request to write a batch.

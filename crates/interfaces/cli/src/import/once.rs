@@ -28,6 +28,21 @@ pub struct Load {
     pub file: PathBuf,
 }
 
+impl Load {
+    /// Checks that the file exists, without opening it, because it may be a pipe.
+    ///
+    /// # Errors
+    ///
+    /// [`Exit::Config`] if the file cannot be found.
+    pub fn check(&self) -> Result<(), CliError> {
+        std::fs::metadata(&self.file).map(drop).map_err(|error| {
+            CliError::new(Exit::Config, format!("cannot import {}", self.file.display()))
+                .because_of(&error)
+                .next("correct the path in --import, or omit the flag; nothing was changed")
+        })
+    }
+}
+
 /// The lease duration: a peer that has not updated the key for this long is presumed dead. If it is
 /// in fact still running, its batches have the same transaction IDs and are applied only once.
 const RESTS_FOR: Duration = Duration::from_secs(15);

@@ -18,6 +18,7 @@ use crate::supervisor::{self, ReadyFile};
 use crate::tickets::Ticket;
 use crate::{backup, init, restore};
 use futures_util::FutureExt;
+use skein_backup::FinalArchive;
 use skein_catalog::OpenCatalogError;
 use skein_catalog::file::FileError;
 use skein_cell::{Cell, CellOptions, Displaced, MemoryBudget, OpenError, Readiness};
@@ -415,6 +416,8 @@ async fn serve(
     let worker_bytes = memory::Available::detect(Path::new("/")).bytes / 10;
     let extensions = features::install(&cell, FeatureSettings { credentials, backups, worker_bytes, etcd });
     features::prepare(&extensions).await;
+    // In a cell of several peers, the other peers keep the latest writes, and accept new ones.
+    let final_archive = extensions.shared.get::<FinalArchive>().filter(|_| config.solo).cloned();
     let server = match Server::bind(server_config, cell.clone(), extensions, metrics) {
         Ok(server) => server,
         Err(e) => {
@@ -487,6 +490,14 @@ async fn serve(
     }
     // The import task stops on the same signal, and saves its progress.
     let _ = loading.await;
+    if let Some(final_archive) = final_archive
+        && let Err(why) = final_archive.write(&cell).await
+    {
+        let warning = CliError::new(Exit::Done, "the backup target may lack the last writes")
+            .because(why)
+            .next(format!("keep {}; the next start from it resumes the backups", args.dir.display()));
+        output::err(warning.render().trim_end());
+    }
     keeping.abort();
     if let Some(reloading) = reloading {
         reloading.abort();

@@ -4,7 +4,7 @@
 mod rewind;
 
 use crate::cell_source::CellSource;
-use crate::scheduler::BackUp;
+use crate::scheduler::{BackUp, FinalArchive};
 use crate::source;
 use crate::source::Source;
 use crate::target::Target;
@@ -84,14 +84,17 @@ fn routes() -> Vec<Route> {
     ]
 }
 
-/// Adds the routes to a server. If a target is given, also starts the backup job for that target.
+/// Adds the routes to a server. If a target is given, also starts the backup job for that target,
+/// and adds a [`FinalArchive`] to the server's shared state.
 pub fn install(cell: &Cell, server: &mut Extensions, target: Option<Target>) {
     server.routes.extend(routes());
     let reports = Reports::default();
     server.shared.insert(reports.clone());
     cell.start_job(WatchBackups(reports.clone()));
     if let Some(target) = target {
-        cell.start_job(BackUp(target, reports));
+        let final_archive = FinalArchive::default();
+        server.shared.insert(final_archive.clone());
+        cell.start_job(BackUp { target, reports, final_archive });
     }
 }
 

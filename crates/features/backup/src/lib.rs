@@ -33,6 +33,7 @@ pub use frame::Key;
 pub use manifest::{BackupId, Coverage, Kind, Manifest, TableBackup};
 pub use prune::Pruned;
 pub use restore::{CHECKPOINT_FILE, RestoreError, RestoreOptions, can_resume, compare_restored, restore};
+pub use scheduler::FinalArchive;
 pub use snapshot::{Snapshot, TableReader};
 pub use target::{Repository, Target};
 pub use timeline::Timeline;

@@ -17,10 +17,11 @@ use skein_cohort::RequestError;
 use skein_model::system_tables::BACKUPS;
 use skein_model::{Backoff, TxClock, WriteOp, locked};
 use std::collections::VecDeque;
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
-use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tokio::sync::SetOnce;
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 const ARCHIVE_EVERY: Duration = Duration::from_secs(5);
 /// How often an idle cell writes to its target, to confirm that the target is working.
@@ -34,9 +35,44 @@ const RETRY_MAX: Duration = Duration::from_secs(600);
 const REMEMBERED: usize = 64;
 /// The interval at which a peer looks for recorded damage, and tests whether the target responds.
 const INSPECT_EVERY: Duration = Duration::from_secs(10);
+/// How long a stopping server waits for its last writes to be archived.
+const FINAL_ARCHIVE_TIMEOUT: Duration = Duration::from_secs(10);
+/// How often a stopping server checks whether there is a backup to continue from.
+const FINAL_ARCHIVE_POLL: Duration = Duration::from_millis(50);
+
+/// A handle with which a stopping server archives its last writes.
+#[derive(Debug, Clone, Default)]
+pub struct FinalArchive {
+    requested: Arc<SetOnce<()>>,
+    outcome: Arc<SetOnce<Result<(), String>>>,
+}
+
+impl FinalArchive {
+    /// Archives all writes that were acknowledged before this call, unless backups are paused. The
+    /// job archives nothing afterwards.
+    ///
+    /// # Errors
+    ///
+    /// Describes why the target may lack some writes: archiving has failed, or has not finished
+    /// within ten seconds. The latter includes the case that another peer holds the lease.
+    pub async fn write(&self, cell: &Cell) -> Result<(), String> {
+        if cell.state().backups.schedule.paused {
+            return Ok(());
+        }
+        self.requested.set(()).ok();
+        match timeout(FINAL_ARCHIVE_TIMEOUT, self.outcome.wait()).await {
+            Ok(outcome) => outcome.clone(),
+            Err(_) => Err(format!("archiving did not finish within {FINAL_ARCHIVE_TIMEOUT:?}")),
+        }
+    }
+}
 
 /// The `back-up` job, which writes scheduled backups of the cell to a target.
-pub(crate) struct BackUp(pub(crate) Target, pub(crate) Reports);
+pub(crate) struct BackUp {
+    pub(crate) target: Target,
+    pub(crate) reports: Reports,
+    pub(crate) final_archive: FinalArchive,
+}
 
 impl skein_cell::Job for BackUp {
     const NAME: &str = "back-up";
@@ -44,7 +80,7 @@ impl skein_cell::Job for BackUp {
     /// Runs for as long as this peer holds the lease.
     async fn step(&mut self, cell: &Cell, report: &JobReport) -> JobResult {
         let cell = &CellSource::new(cell.clone());
-        let (target, random) = (&self.0, || cell.random_u64());
+        let (target, random) = (&self.target, || cell.random_u64());
         // The same local path on two hosts refers to two different targets.
         let host = (!target.is_remote()).then(|| cell.host());
         let Ok(name) = cell.name() else { return Ok(Next::Idle(Duration::MAX)) };
@@ -58,7 +94,7 @@ impl skein_cell::Job for BackUp {
         let patience = Duration::from_secs(120);
         let job = Job { source: cell, target, random: &random, patience, progress: &|_| () };
         let (status, newest, is_check_due) = Default::default();
-        let (repository, reports) = (target.of(&name), &self.1);
+        let (repository, reports) = (target.of(&name), &self.reports);
         let scheduler =
             Scheduler { cell, report, job, repository, expected, reports, status, newest, is_check_due };
         match scheduler.renew_lease(true).await {
@@ -66,7 +102,7 @@ impl skein_cell::Job for BackUp {
                 tracing::info!(to = target.address(), "this peer is now running the cell's backups");
                 tokio::select! {
                     () = scheduler.hold_lease() => {}
-                    () = scheduler.archive() => {}
+                    () = scheduler.archive(&self.final_archive) => {}
                     () = scheduler.back_up() => {}
                     () = scheduler.inspect() => {}
                 }
@@ -200,21 +236,38 @@ impl Scheduler<'_> {
         troubles.into_iter().flatten().for_each(|why| self.report.error(why));
     }
 
-    async fn archive(&self) {
+    /// Archives periodically, and once more when the server stops. Never returns.
+    async fn archive(&self, last: &FinalArchive) {
         let mut remembered = VecDeque::new();
         loop {
             let next = Instant::now() + ARCHIVE_EVERY;
-            let newest = locked(&self.newest).clone();
-            if let Some(newest) = newest.filter(|_| !self.schedule().paused) {
-                let archived = self.archive_once(&newest, &mut remembered).await;
-                if let Err(BackupError::Damaged { .. } | BackupError::Foreign(_)) = archived {
-                    // The target has changed, so it must be examined again.
-                    *locked(&self.newest) = None;
-                }
-                locked(&self.status).archive_trouble = trouble("archive", archived);
+            self.archive_if_ready(&mut remembered).await;
+            if timeout_at(next, last.requested.wait()).await.is_ok() {
+                break;
             }
-            sleep_until(next).await;
         }
+        // Shortly after a start, the backup to continue from is still being written or looked up.
+        while !self.archive_if_ready(&mut remembered).await {
+            sleep(FINAL_ARCHIVE_POLL).await;
+        }
+        let status = locked(&self.status).clone();
+        let damage = status.needs_full.then(|| "the newest backups are damaged".to_owned());
+        last.outcome.set(status.archive_trouble.or(damage).map_or(Ok(()), Err)).ok();
+        std::future::pending().await
+    }
+
+    /// Archives the latest writes, and records the outcome in the status. Returns `false` if
+    /// backups are paused, or if there is no backup to continue from.
+    async fn archive_if_ready(&self, remembered: &mut VecDeque<u64>) -> bool {
+        let newest = locked(&self.newest).clone();
+        let Some(newest) = newest.filter(|_| !self.schedule().paused) else { return false };
+        let archived = self.archive_once(&newest, remembered).await;
+        if let Err(BackupError::Damaged { .. } | BackupError::Foreign(_)) = archived {
+            // The target has changed, so it must be examined again.
+            *locked(&self.newest) = None;
+        }
+        locked(&self.status).archive_trouble = trouble("archive", archived);
+        true
     }
 
     async fn archive_once(

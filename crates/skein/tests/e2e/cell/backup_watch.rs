@@ -231,6 +231,44 @@ fn one_command_line_starts_an_empty_cell_restarts_it_and_restores_it() {
 }
 
 #[test]
+fn a_single_server_archives_its_last_writes_when_it_stops() {
+    let ground = Ground::new();
+    let (dir, target) = (path(&ground, "db"), path(&ground, "backups"));
+    fs::create_dir(&target).unwrap();
+    let start = || solo(&dir, &["--restore-from", &target, "--backup-to", &target]);
+    let mut peer = start();
+    // The server stops before its first backup, after a restart, and between two archive parts.
+    for (round, (restarts, waits)) in [(false, false), (true, false), (false, true)].into_iter().enumerate() {
+        if restarts {
+            peer.server.stop();
+            peer = start();
+        }
+        if waits {
+            await_archive(&peer);
+        }
+        peer.put("/table/2?key=round", &round.to_string());
+        peer.server.stop();
+        fs::remove_dir_all(&dir).unwrap();
+        peer = start();
+        assert_eq!(peer.get("/table/2?key=round").text(), round.to_string());
+    }
+}
+
+#[test]
+fn a_server_warns_if_it_cannot_archive_its_last_writes() {
+    let ground = Ground::new();
+    let (dir, target) = (path(&ground, "db"), path(&ground, "backups"));
+    let mut peer = solo(&dir, &["--backup-to", &target]);
+    await_archive(&peer);
+    fs::rename(&target, path(&ground, "unmounted")).unwrap();
+    fs::write(&target, "not a directory").unwrap();
+    peer.put("/table/2?key=last", "2");
+    peer.server.terminate();
+    assert_eq!(peer.server.wait().code(), Some(0));
+    assert!(peer.server.complaints().contains("the backup target may lack the last writes"));
+}
+
+#[test]
 fn missing_manifests_are_recorded_as_damage_and_never_look_like_a_first_start() {
     let ground = Ground::new();
     let (peer, target) = (solo(&path(&ground, "db"), &[]), path(&ground, "backups"));

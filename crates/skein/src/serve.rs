@@ -81,14 +81,14 @@ pub fn run(mut args: ServeArgs) -> Result<Exit, CliError> {
         })
         .and_then(|config| config.overlay(&args.settings).check(Available::detect(Path::new("/"))))
         .map_err(|e| wrong(&e))?;
-    // Later starts may lack the files, because each file is imported only once.
-    if data_dir::read_identity(&args.dir).is_err() {
-        args.import.iter().try_for_each(import::once::Load::check)?;
-    }
     let target =
         |target: &String| TargetArgs { target: target.clone(), key_file: config.backup_key_file.clone() };
     if let Some(from) = &args.restore_from {
         restore::if_new(target(from), &args.dir, args.init)?;
+    }
+    // An existing or restored cell may lack the files, because each file is imported only once.
+    if data_dir::read_identity(&args.dir).is_err() {
+        args.import.iter().try_for_each(import::once::Load::check)?;
     }
 
     crate::log::start(&config)?;
@@ -495,7 +495,7 @@ async fn serve(
     {
         let warning = CliError::new(Exit::Done, "the backup target may lack the last writes")
             .because(why)
-            .next(format!("keep {}; the next start from it resumes the backups", args.dir.display()));
+            .next(format!("keep {} until a later backup of it has succeeded", args.dir.display()));
         output::err(warning.render().trim_end());
     }
     keeping.abort();

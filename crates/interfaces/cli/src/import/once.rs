@@ -33,9 +33,13 @@ impl Load {
     ///
     /// # Errors
     ///
-    /// [`Exit::Config`] if the file cannot be found.
+    /// [`Exit::Config`] if the file cannot be found, or is a directory.
     pub fn check(&self) -> Result<(), CliError> {
-        std::fs::metadata(&self.file).map(drop).map_err(|error| {
+        let is_file = |it: std::fs::Metadata| match it.is_dir() {
+            true => Err(std::io::ErrorKind::IsADirectory.into()),
+            false => Ok(()),
+        };
+        std::fs::metadata(&self.file).and_then(is_file).map_err(|error| {
             CliError::new(Exit::Config, format!("cannot import {}", self.file.display()))
                 .because_of(&error)
                 .next("correct the path in --import, or omit the flag; nothing was changed")

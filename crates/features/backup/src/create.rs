@@ -157,7 +157,7 @@ impl Job<'_> {
 
     /// Writes the rest of a backup, and deletes its checkpoints.
     async fn write(&self, from: Checkpoint, parent: Option<&Manifest>) -> Result<Manifest, BackupError> {
-        let backup = self.publish(self.copy(from, parent).await?).await?;
+        let backup = self.publish(self.copy(from, parent, None).await?).await?;
         self.target.of(&backup.cut.cell).delete_checkpoints(backup.id.number, None).await;
         Ok(backup)
     }
@@ -217,18 +217,29 @@ impl Job<'_> {
         self.check_is_ours(&newest).await.map(|()| Some(newest))
     }
 
-    /// Archives the changes after `parent`, up to a cut. If there are no changes, nothing is
-    /// written unless `always` is set.
+    /// Reads all keys under `/catalog`, for [`Job::archive`].
+    pub(crate) async fn catalog_keys(&self) -> Result<Page, BackupError> {
+        let window = Window { pick: Pick::Latest, since: TxClock::ZERO, until: TxClock::MAX };
+        let from = (Bytes::new(), TxClock::MAX);
+        match self.ask(Request::Rows { table: CATALOG_KEYS, window, from, urgent: true }).await? {
+            Response::Rows(page) if page.next.is_none() => Ok(page),
+            _ => Err(odd_answer()),
+        }
+    }
+
+    /// Archives the changes after `parent`, up to a cut, and the catalog's `keys` if they are
+    /// given. If there are neither, nothing is written unless `always` is set.
     pub async fn archive(
         &self,
         parent: &Manifest,
         cut: &Cut,
+        keys: Option<Page>,
         always: bool,
     ) -> Result<Option<Manifest>, BackupError> {
         if cut.time <= parent.id.until {
             return Ok(None);
         }
-        let manifest = self.copy(self.begin(cut, Kind::Archive, Some(parent)), Some(parent)).await?;
+        let manifest = self.copy(self.begin(cut, Kind::Archive, Some(parent)), Some(parent), keys).await?;
         let is_news = !manifest.runs.is_empty()
             || cut.settings != parent.cut.settings
             || manifest.id.coverage != Coverage::Exact
@@ -255,8 +266,14 @@ impl Job<'_> {
         Ok(())
     }
 
-    /// Writes the remaining run files of a backup.
-    async fn copy(&self, from: Checkpoint, parent: Option<&Manifest>) -> Result<Manifest, BackupError> {
+    /// Writes the remaining run files of a backup. `keys` are the catalog keys of an archive part;
+    /// other backups always read them.
+    async fn copy(
+        &self,
+        from: Checkpoint,
+        parent: Option<&Manifest>,
+        keys: Option<Page>,
+    ) -> Result<Manifest, BackupError> {
         let (cut, kind, number) = (&from.cut.clone(), from.kind, from.number);
         let (until, since) = (cut.time, parent.map_or(cut.time, |parent| parent.id.until));
         let (repository, checkpointed) = (self.target.of(&cut.cell), from.sizes.len());
@@ -319,7 +336,11 @@ impl Job<'_> {
             }
             _ => Coverage::End,
         };
-        if kind != Kind::Archive {
+        if let Some(keys) = keys {
+            let at = runs.begin_table(CATALOG_KEYS, latest);
+            runs.append(at, keys);
+            tables.push(runs.state.tables[at].saved.clone());
+        } else if kind != Kind::Archive {
             tables.push(runs.add(CATALOG_KEYS, latest).await?);
         }
         // Transaction outcomes never change, so it is harmless if some were garbage-collected
@@ -428,11 +449,11 @@ struct Runs<'a> {
 }
 
 impl Runs<'_> {
-    /// Copies a table's row versions, skipping those that an earlier attempt has already copied.
-    async fn add(&mut self, table: TableId, window: Window) -> Result<TableBackup, BackupError> {
-        let (job, tables) = (self.job, &mut self.state.tables);
+    /// Returns the position of a table's copy in the checkpoint, and adds the copy if it is new.
+    fn begin_table(&mut self, table: TableId, window: Window) -> usize {
+        let tables = &mut self.state.tables;
         let known = tables.iter().position(|it| (it.saved.id, it.window) == (table, window));
-        let at = known.unwrap_or_else(|| {
+        known.unwrap_or_else(|| {
             let whole = window.since == TxClock::ZERO || window.pick == Pick::Through;
             let saved = TableBackup {
                 id: table,
@@ -443,35 +464,43 @@ impl Runs<'_> {
             };
             tables.push(TableCopy { window, saved, next: Some((Bytes::new(), TxClock::MAX)) });
             tables.len() - 1
-        });
+        })
+    }
+
+    /// Copies a table's row versions, skipping those that an earlier attempt has already copied.
+    async fn add(&mut self, table: TableId, window: Window) -> Result<TableBackup, BackupError> {
+        let (job, at) = (self.job, self.begin_table(table, window));
         while let Some(from) = self.state.tables[at].next.clone() {
             // The cell reads the next page while the previous one is written to the target, unless
             // that one holds a very large value.
             self.close_from(2 * RUN_BYTES).await?;
             let request = Request::Rows { table, window, from, urgent: self.state.kind == Kind::Archive };
             let (page, closed) = join(job.ask(request), self.close_from(RUN_BYTES)).await;
-            let Response::Rows(Page { blocks, digest, last_key, next }) = closed.and(page)? else {
-                return Err(odd_answer());
-            };
-            let copy = &mut self.state.tables[at];
-            if !blocks.is_empty() {
-                let (run, start) = (self.state.sizes.len(), self.open.len() as u64);
-                let framing = self.repository.run(self.state.number, run);
-                blocks.into_iter().for_each(|block| framing.put(&mut self.open, &block));
-                // Merge small segments to keep the manifest small.
-                let is_small = |it: &mut Segment| {
-                    (it.run, it.bytes.end) == (run, start) && start - it.bytes.start < RUN_BYTES as u64 / 2
-                };
-                let start = copy.saved.segments.pop_if(is_small).map_or(start, |it| it.bytes.start);
-                copy.saved.segments.push(Segment { run, bytes: start..self.open.len() as u64, last_key });
-            }
-            copy.saved.digest += digest;
-            copy.next = next;
-            if !table.is_reserved() {
-                (job.progress)(digest.versions);
-            }
+            let Response::Rows(page) = closed.and(page)? else { return Err(odd_answer()) };
+            self.append(at, page);
         }
         Ok(self.state.tables[at].saved.clone())
+    }
+
+    /// Adds a page to the open run file, and to the copy at position `at`.
+    fn append(&mut self, at: usize, Page { blocks, digest, last_key, next }: Page) {
+        let copy = &mut self.state.tables[at];
+        if !blocks.is_empty() {
+            let (run, start) = (self.state.sizes.len(), self.open.len() as u64);
+            let framing = self.repository.run(self.state.number, run);
+            blocks.into_iter().for_each(|block| framing.put(&mut self.open, &block));
+            // Merge small segments to keep the manifest small.
+            let is_small = |it: &mut Segment| {
+                (it.run, it.bytes.end) == (run, start) && start - it.bytes.start < RUN_BYTES as u64 / 2
+            };
+            let start = copy.saved.segments.pop_if(is_small).map_or(start, |it| it.bytes.start);
+            copy.saved.segments.push(Segment { run, bytes: start..self.open.len() as u64, last_key });
+        }
+        copy.saved.digest += digest;
+        copy.next = next;
+        if !copy.saved.id.is_reserved() {
+            (self.job.progress)(digest.versions);
+        }
     }
 
     /// Writes the current run file if it has reached `bytes` bytes, followed by a checkpoint if one

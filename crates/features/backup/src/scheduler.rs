@@ -5,6 +5,7 @@
 //! when the lease is no longer renewed, or when the holder cannot use the target. If two peers run
 //! concurrently, both still write valid backups.
 
+use crate::block::Digest;
 use crate::cell_source::{CellSource, PIN_LASTS_MAX};
 use crate::source::{Request, Source};
 use crate::watchdog::{BackupStatus, LEASE, Reports};
@@ -35,6 +36,8 @@ const RETRY_MAX: Duration = Duration::from_secs(600);
 const REMEMBERED: usize = 64;
 /// The interval at which a peer looks for recorded damage, and tests whether the target responds.
 const INSPECT_EVERY: Duration = Duration::from_secs(10);
+/// The catalog's keys can only be read in full, so large sets of keys are archived less often.
+const KEY_BYTES_PER_SECOND: u64 = 64 << 10;
 /// How long a stopping server waits for its last writes to be archived.
 const FINAL_ARCHIVE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often a stopping server checks whether there is a backup to continue from.
@@ -53,8 +56,8 @@ impl FinalArchive {
     ///
     /// # Errors
     ///
-    /// Describes why the target may lack some writes: archiving has failed, or has not finished
-    /// within ten seconds. The latter includes the case that another peer holds the lease.
+    /// Describes why the target may lack some writes: archiving has failed or has not finished
+    /// within ten seconds, or a file of an earlier backup is missing.
     pub async fn write(&self, cell: &Cell) -> Result<(), String> {
         if cell.state().backups.schedule.paused {
             return Ok(());
@@ -93,10 +96,20 @@ impl skein_cell::Job for BackUp {
         };
         let patience = Duration::from_secs(120);
         let job = Job { source: cell, target, random: &random, patience, progress: &|_| () };
-        let (status, newest, is_check_due) = Default::default();
+        let (status, newest, is_check_due, has_backed_up) = Default::default();
         let (repository, reports) = (target.of(&name), &self.reports);
-        let scheduler =
-            Scheduler { cell, report, job, repository, expected, reports, status, newest, is_check_due };
+        let scheduler = Scheduler {
+            cell,
+            report,
+            job,
+            repository,
+            expected,
+            reports,
+            status,
+            newest,
+            is_check_due,
+            has_backed_up,
+        };
         match scheduler.renew_lease(true).await {
             Ok(true) => {
                 tracing::info!(to = target.address(), "this peer is now running the cell's backups");
@@ -128,10 +141,21 @@ struct Scheduler<'a> {
     reports: &'a Reports,
     /// Whether the target's damage records have changed since the last check.
     is_check_due: AtomicBool,
+    /// Whether a backup has been written or resumed since the catalog's keys were archived.
+    has_backed_up: AtomicBool,
     status: Mutex<BackupStatus>,
     /// The backup that archiving continues from. `None` until a backup has confirmed that the
     /// target is healthy.
     newest: Mutex<Option<Manifest>>,
+}
+
+/// What archiving keeps from one part to the next.
+#[derive(Default)]
+struct ArchiveState {
+    /// The numbers of the recent parts.
+    remembered: VecDeque<u64>,
+    /// The digest of the catalog keys that a restore would find, and when it was last compared.
+    keys: Option<(Digest, Instant)>,
 }
 
 impl Scheduler<'_> {
@@ -238,30 +262,38 @@ impl Scheduler<'_> {
 
     /// Archives periodically, and once more when the server stops. Never returns.
     async fn archive(&self, last: &FinalArchive) {
-        let mut remembered = VecDeque::new();
+        let mut state = ArchiveState::default();
         loop {
             let next = Instant::now() + ARCHIVE_EVERY;
-            self.archive_if_ready(&mut remembered).await;
+            self.archive_if_ready(&mut state).await;
             if timeout_at(next, last.requested.wait()).await.is_ok() {
                 break;
             }
         }
+        last.outcome.set(self.archive_last(&mut state).await).ok();
+        std::future::pending().await
+    }
+
+    /// Archives all rows and catalog keys, and checks that the resulting chain has all its files.
+    async fn archive_last(&self, state: &mut ArchiveState) -> Result<(), String> {
+        state.keys = None;
         // Shortly after a start, the backup to continue from is still being written or looked up.
-        while !self.archive_if_ready(&mut remembered).await {
+        while !self.archive_if_ready(state).await {
+            let BackupStatus { running, backup_trouble, .. } = locked(&self.status).clone();
+            backup_trouble.filter(|_| !running).map_or(Ok(()), Err)?;
             sleep(FINAL_ARCHIVE_POLL).await;
         }
-        let status = locked(&self.status).clone();
-        let damage = status.needs_full.then(|| "the newest backups are damaged".to_owned());
-        last.outcome.set(status.archive_trouble.or(damage).map_or(Ok(()), Err)).ok();
-        std::future::pending().await
+        locked(&self.status).archive_trouble.clone().map_or(Ok(()), Err)?;
+        let intact = self.job.resume(self.repository.cell()).await.map_err(|error| error.to_string())?;
+        intact.map(drop).ok_or_else(|| "the newest backups are damaged".to_owned())
     }
 
     /// Archives the latest writes, and records the outcome in the status. Returns `false` if
     /// backups are paused, or if there is no backup to continue from.
-    async fn archive_if_ready(&self, remembered: &mut VecDeque<u64>) -> bool {
+    async fn archive_if_ready(&self, state: &mut ArchiveState) -> bool {
         let newest = locked(&self.newest).clone();
         let Some(newest) = newest.filter(|_| !self.schedule().paused) else { return false };
-        let archived = self.archive_once(&newest, remembered).await;
+        let archived = self.archive_once(&newest, state).await;
         if let Err(BackupError::Damaged { .. } | BackupError::Foreign(_)) = archived {
             // The target has changed, so it must be examined again.
             *locked(&self.newest) = None;
@@ -270,15 +302,25 @@ impl Scheduler<'_> {
         true
     }
 
-    async fn archive_once(
-        &self,
-        newest: &Manifest,
-        remembered: &mut VecDeque<u64>,
-    ) -> Result<(), BackupError> {
+    async fn archive_once(&self, newest: &Manifest, state: &mut ArchiveState) -> Result<(), BackupError> {
+        let ArchiveState { remembered, keys: archived_keys } = state;
         let job = Job { patience: ARCHIVE_EVERY, ..self.job };
+        // After a failure or another backup, it is unknown which keys a restore would find.
+        let has_backed_up = self.has_backed_up.swap(false, Ordering::Relaxed);
+        let mut known = archived_keys.take().filter(|_| !has_backed_up);
+        let mut keys = None;
+        // Read the keys before the cut, so that the progress of an import is never ahead of its rows.
+        if known.is_none_or(|(digest, at)| digest.bytes / KEY_BYTES_PER_SECOND <= at.elapsed().as_secs()) {
+            let page = job.catalog_keys().await?;
+            let before = known.replace((page.digest, Instant::now()));
+            keys = before.is_none_or(|(digest, _)| digest != page.digest).then_some(page);
+        }
         let cut = job.cut().await?;
         let always = IDLE_EVERY < self.age(newest.id.until.0) || self.is_backup_due(cut.time);
-        if let Some(written) = job.archive(newest, &cut, always).await? {
+        let has_keys = keys.is_some();
+        let written = job.archive(newest, &cut, keys, always).await?;
+        *archived_keys = known.filter(|_| written.is_some() || !has_keys);
+        if let Some(written) = written {
             counter!("skein_backup_bytes_total").increment(written.stored_bytes());
             remembered.push_back(written.id.number);
             // Leave `newest` unset if verification has cleared it in the meantime because the chain
@@ -349,6 +391,7 @@ impl Scheduler<'_> {
                 // After a restart, resume archiving immediately if possible.
                 if let Some(newest) = self.job.resume(&cut.cell).await? {
                     *locked(&self.newest) = Some(newest);
+                    self.has_backed_up.store(true, Ordering::Relaxed);
                     return Ok(());
                 }
                 cut
@@ -356,6 +399,7 @@ impl Scheduler<'_> {
         };
         let is_damaged = locked(&self.status).needs_full;
         let written = self.job.back_up(&cut, is_damaged).await;
+        self.has_backed_up.store(true, Ordering::Relaxed);
         if let Err(BackupError::Foreign(_)) = written {
             *locked(&self.newest) = None;
         }

@@ -6,7 +6,7 @@ use crate::frame::Framing;
 use crate::manifest::{Attempts, Segment};
 use crate::source::{Cut, Settings};
 use crate::target::patiently;
-use crate::{BackupError, BackupId, Coverage, Kind, Manifest, Repository, TableBackup, Timeline};
+use crate::{BackupError, BackupId, Coverage, Manifest, Repository, TableBackup, Timeline};
 use bytes::Bytes;
 use skein_model::apps::APP_TABLES;
 use skein_model::system_tables::CATALOG_KEYS;
@@ -163,10 +163,10 @@ impl Snapshot {
 
     /// Reads a key range from a table, from [`CATALOG_KEYS`], or from the transaction outcomes.
     pub fn read(&self, table: TableId, range: KeyRange) -> TableReader {
-        // Catalog keys have no history, so they are read from the last backup at or before the
-        // snapshot's timestamp.
+        // Catalog keys have no history, so they are read from the last backup that has them, at or
+        // before the snapshot's timestamp.
         let is_of_use = |backup: &&Manifest| {
-            table != CATALOG_KEYS || backup.id.kind != Kind::Archive && backup.id.until <= self.at
+            table != CATALOG_KEYS || backup.table(table).is_some() && backup.id.until <= self.at
         };
         let mut layers = Vec::new();
         for backup in self.chain.iter().filter(is_of_use) {

@@ -43,7 +43,7 @@ impl<P: Peer> Client<P> {
             }
             let cut = job.cut().await?;
             match job.resume(&cut.cell).await?.filter(|_| 4 < choice) {
-                Some(newest) => job.archive(&newest, &cut, true).await.map(drop)?,
+                Some(newest) => job.archive(&newest, &cut, None, true).await.map(drop)?,
                 None => job.back_up(&cut, false).await.map(drop)?,
             }
             target.of(&cut.cell).prune(Keep::default(), TxClock(self.shared.invoked()), false).await.map(drop)

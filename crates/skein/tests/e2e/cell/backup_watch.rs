@@ -246,26 +246,61 @@ fn a_single_server_archives_its_last_writes_when_it_stops() {
         if waits {
             await_archive(&peer);
         }
-        peer.put("/table/2?key=round", &round.to_string());
+        let targets = ["/table/2?key=round", "/catalog/round"];
+        targets.iter().for_each(|target| _ = peer.put(target, &round.to_string()));
         peer.server.stop();
         fs::remove_dir_all(&dir).unwrap();
         peer = start();
-        assert_eq!(peer.get("/table/2?key=round").text(), round.to_string());
+        targets.iter().for_each(|target| assert_eq!(peer.get(target).text(), round.to_string()));
     }
 }
 
 #[test]
-fn a_server_warns_if_it_cannot_archive_its_last_writes() {
+fn a_server_warns_if_its_last_writes_cannot_be_restored() {
+    let unmount = |target: &str| {
+        fs::rename(target, format!("{target}.unmounted")).unwrap();
+        fs::write(target, "not a directory").unwrap();
+    };
+    let delete_runs =
+        |target: &str| files_in(target, "runs").iter().for_each(|it| fs::remove_file(it).unwrap());
+    for damage in [unmount, delete_runs] {
+        let ground = Ground::new();
+        let (dir, target) = (path(&ground, "db"), path(&ground, "backups"));
+        let mut peer = solo(&dir, &["--backup-to", &target]);
+        await_archive(&peer);
+        damage(&target);
+        peer.put("/table/2?key=last", "2");
+        peer.server.terminate();
+        assert_eq!(peer.server.wait().code(), Some(0));
+        assert!(peer.server.complaints().contains("the backup target may lack the last writes"));
+    }
+}
+
+#[test]
+#[ignore = "takes ten seconds or more; .ci/run includes it"]
+fn catalog_keys_are_archived_so_that_a_restored_cell_does_not_import_a_file_again() {
     let ground = Ground::new();
-    let (dir, target) = (path(&ground, "db"), path(&ground, "backups"));
-    let mut peer = solo(&dir, &["--backup-to", &target]);
+    let (dir, target, file) = (path(&ground, "db"), path(&ground, "backups"), path(&ground, "in.jsonl"));
+    fs::create_dir(&target).unwrap();
+    fs::write(&file, r#"{"id":1}"#).unwrap();
+    let import = format!("fruit:id={file}");
+    let flags = ["--restore-from", &target, "--backup-to", &target, "--import", &import];
+    let peer = solo(&dir, &flags[..4]);
+    peer.put("/catalog/deleted", "1");
     await_archive(&peer);
-    fs::rename(&target, path(&ground, "unmounted")).unwrap();
-    fs::write(&target, "not a directory").unwrap();
-    peer.put("/table/2?key=last", "2");
-    peer.server.terminate();
-    assert_eq!(peer.server.wait().code(), Some(0));
-    assert!(peer.server.complaints().contains("the backup target may lack the last writes"));
+    peer.server.stop();
+    let peer = solo(&dir, &flags);
+    peer.server.wait_for_line("imported 1 row");
+    peer.put("/fruit/1", "7");
+    assert_eq!(peer.ask("DELETE", "/catalog/deleted", &[], "").status, 200);
+    // The first part may have read the keys before the deletion, and the last one has no keys.
+    (0..3).for_each(|_| await_archive(&peer));
+    peer.server.kill();
+    fs::remove_dir_all(&dir).unwrap();
+    fs::remove_file(&file).unwrap();
+    let peer = solo(&dir, &flags);
+    peer.server.wait_for_line(&format!("{file} was already imported"));
+    assert_eq!((peer.get("/fruit/1").text(), peer.get("/catalog/deleted").status), ("7", 404));
 }
 
 #[test]

@@ -30,7 +30,7 @@ use skein_cli::signals::Stops;
 use skein_cli::units::{Bytes, CopyRate};
 use skein_cli::{import, output};
 use skein_client::Token;
-use skein_model::HostId;
+use skein_model::TableId;
 use skein_server::{Access, BindError, ReservedPort, Server, ServerConfig, install_metrics};
 use skein_storage::disk::HeldDir;
 use skein_storage::drives::DrivesError;
@@ -452,7 +452,7 @@ async fn serve(
     let keeping = tokio::spawn(memory::keep(config.memory, log_cache, cell.clone()).boxed());
     let reloading = hangup.map(|hangup| tokio::spawn(certificates.keep(hangup, cell.clone()).boxed()));
     let loading = tokio::spawn(
-        load(args.import.clone(), identity.host, addrs, local_key.text.clone(), stop.clone()).boxed(),
+        load(args.import.clone(), cell.clone(), addrs, local_key.text.clone(), stop.clone()).boxed(),
     );
     let displaced = OnceLock::new();
     let leaving = async {
@@ -661,15 +661,22 @@ fn first_hint(
 /// Loads the `--import` files in order. Errors are printed but do not stop the server.
 async fn load(
     loads: Vec<import::once::Load>,
-    host: HostId,
+    cell: Cell,
     addrs: Addresses,
     key: String,
     stop: watch::Receiver<bool>,
 ) {
     for load in loads {
         let targets = (target(addrs.http, &key), target(addrs.admin, &key));
+        let may_be_restored = || {
+            let state = cell.state();
+            let exists = load.table.parse::<TableId>().is_ok() || state.schema.table(&load.table).is_some();
+            state.backups.restored.is_some() && exists
+        };
         let outcome = match targets {
-            (Ok(http), Ok(admin)) => import::once::load(&load, host, http, admin, stop.clone()).await,
+            (Ok(http), Ok(admin)) => {
+                import::once::load(&load, cell.host(), http, admin, may_be_restored, stop.clone()).await
+            }
             (Err(e), _) | (_, Err(e)) => Err(CliError::new(Exit::Failed, "cannot import a file").because(e)),
         };
         match outcome {

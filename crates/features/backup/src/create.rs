@@ -56,7 +56,10 @@ impl Job<'_> {
         // An incremental backup needs all the history that is still available.
         let pin = |lasting| self.source.request(Request::Pin { holder, time: TxClock::ZERO, lasting });
         pin(PIN_LASTS).await?;
-        let mut work = Box::pin(async { self.back_up(&self.cut().await?, full).await });
+        let mut work = Box::pin(async {
+            let keys = self.catalog_keys().await?;
+            self.back_up(&self.cut().await?, &keys, full).await
+        });
         let done = loop {
             match tokio::time::timeout(PIN_LASTS / 6, &mut work).await {
                 Ok(done) => break done,
@@ -128,12 +131,12 @@ impl Job<'_> {
         Ok(Plan { parent: chain.into_iter().next(), full: full || is_outgrown })
     }
 
-    /// Backs up the cell as of a cut, and returns what was written.
+    /// Backs up the cell as of a cut, with [`keys`](Job::catalog_keys), and returns what was written.
     ///
     /// Writes an incremental backup if the target has an intact backup to base it on. Also writes a
     /// full backup at the same timestamp if there is no such backup, if the increments have
     /// outgrown their full backup, or if `full` is set.
-    pub async fn back_up(&self, cut: &Cut, full: bool) -> Result<Vec<Manifest>, BackupError> {
+    pub async fn back_up(&self, cut: &Cut, keys: &Page, full: bool) -> Result<Vec<Manifest>, BackupError> {
         let mut plan = self.plan(cut, full).await?;
         let resumed = self.complete_interrupted(cut, plan.parent.as_ref()).await?;
         if let Some(resumed) = &resumed {
@@ -141,10 +144,13 @@ impl Job<'_> {
         }
         let mut written = Vec::from_iter(resumed);
         if let Some(parent) = plan.parent.filter(|parent| parent.id.until < cut.time) {
-            written.push(self.write(self.begin(cut, Kind::Increment, Some(&parent)), Some(&parent)).await?);
+            written.push(
+                self.write(self.begin(cut, Kind::Increment, Some(&parent)), Some(&parent), Some(keys))
+                    .await?,
+            );
         }
         if plan.full && written.last().is_none_or(|it| (it.id.kind, it.id.until) != (Kind::Full, cut.time)) {
-            written.push(self.write(self.begin(cut, Kind::Full, None), None).await?);
+            written.push(self.write(self.begin(cut, Kind::Full, None), None, Some(keys)).await?);
         }
         Ok(written)
     }
@@ -156,8 +162,13 @@ impl Job<'_> {
     }
 
     /// Writes the rest of a backup, and deletes its checkpoints.
-    async fn write(&self, from: Checkpoint, parent: Option<&Manifest>) -> Result<Manifest, BackupError> {
-        let backup = self.publish(self.copy(from, parent, None).await?).await?;
+    async fn write(
+        &self,
+        from: Checkpoint,
+        parent: Option<&Manifest>,
+        keys: Option<&Page>,
+    ) -> Result<Manifest, BackupError> {
+        let backup = self.publish(self.copy(from, parent, keys).await?).await?;
         self.target.of(&backup.cut.cell).delete_checkpoints(backup.id.number, None).await;
         Ok(backup)
     }
@@ -186,7 +197,7 @@ impl Job<'_> {
                 from.attempts.0.push((number, from.sizes.len()));
                 from.number ^= ((self.random)() & !Attempts::SHARED_BITS).max(Attempts::SHARED_BITS + 1);
                 let parent = newest.filter(|_| from.parent.is_some());
-                match self.write(from, parent).await {
+                match self.write(from, parent, None).await {
                     Err(BackupError::Source(SourceError::Gone)) => {}
                     written => return written.map(Some),
                 }
@@ -217,8 +228,9 @@ impl Job<'_> {
         self.check_is_ours(&newest).await.map(|()| Some(newest))
     }
 
-    /// Reads all keys under `/catalog`, for [`Job::archive`].
-    pub(crate) async fn catalog_keys(&self) -> Result<Page, BackupError> {
+    /// Reads all keys under `/catalog`. They have no history, so read them before the backup's cut.
+    /// Otherwise, a restored key could refer to rows that the backup lacks.
+    pub async fn catalog_keys(&self) -> Result<Page, BackupError> {
         let window = Window { pick: Pick::Latest, since: TxClock::ZERO, until: TxClock::MAX };
         let from = (Bytes::new(), TxClock::MAX);
         match self.ask(Request::Rows { table: CATALOG_KEYS, window, from, urgent: true }).await? {
@@ -233,7 +245,7 @@ impl Job<'_> {
         &self,
         parent: &Manifest,
         cut: &Cut,
-        keys: Option<Page>,
+        keys: Option<&Page>,
         always: bool,
     ) -> Result<Option<Manifest>, BackupError> {
         if cut.time <= parent.id.until {
@@ -266,19 +278,23 @@ impl Job<'_> {
         Ok(())
     }
 
-    /// Writes the remaining run files of a backup. `keys` are the catalog keys of an archive part;
-    /// other backups always read them.
+    /// Writes the remaining run files of a backup. The catalog's `keys` are written first, so a
+    /// resumed backup finds them in its checkpoint.
     async fn copy(
         &self,
         from: Checkpoint,
         parent: Option<&Manifest>,
-        keys: Option<Page>,
+        keys: Option<&Page>,
     ) -> Result<Manifest, BackupError> {
         let (cut, kind, number) = (&from.cut.clone(), from.kind, from.number);
         let (until, since) = (cut.time, parent.map_or(cut.time, |parent| parent.id.until));
         let (repository, checkpointed) = (self.target.of(&cut.cell), from.sizes.len());
         let mut runs = Runs { job: *self, repository, open: Vec::new(), state: from, checkpointed };
         let latest = Window { pick: Pick::Latest, since: TxClock::ZERO, until };
+        if let Some(keys) = keys {
+            let at = runs.begin_table(CATALOG_KEYS, latest);
+            runs.append(at, keys.clone());
+        }
         let (mut tables, mut without_history, mut has_gap) = (Vec::new(), 0, false);
         for table in &cut.tables {
             // A dropped table's chunks are omitted along with its rows.
@@ -336,13 +352,8 @@ impl Job<'_> {
             }
             _ => Coverage::End,
         };
-        if let Some(keys) = keys {
-            let at = runs.begin_table(CATALOG_KEYS, latest);
-            runs.append(at, keys);
-            tables.push(runs.state.tables[at].saved.clone());
-        } else if kind != Kind::Archive {
-            tables.push(runs.add(CATALOG_KEYS, latest).await?);
-        }
+        let copies = runs.state.tables.iter().map(|copy| &copy.saved);
+        tables.extend(copies.filter(|saved| saved.id == CATALOG_KEYS).cloned());
         // Transaction outcomes never change, so it is harmless if some were garbage-collected
         // before they could be backed up.
         let continues = !is_full && parent.is_some_and(|parent| parent.table(OUTCOMES).is_some());

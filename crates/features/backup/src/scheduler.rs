@@ -5,9 +5,8 @@
 //! when the lease is no longer renewed, or when the holder cannot use the target. If two peers run
 //! concurrently, both still write valid backups.
 
-use crate::block::Digest;
 use crate::cell_source::{CellSource, PIN_LASTS_MAX};
-use crate::source::{Request, Source};
+use crate::source::{Page, Request, Source};
 use crate::watchdog::{BackupStatus, LEASE, Reports};
 use crate::{BackupError, Depth, Job, Manifest, Repository, Target};
 use metrics::{counter, gauge};
@@ -51,16 +50,16 @@ pub struct FinalArchive {
 }
 
 impl FinalArchive {
-    /// Archives all writes that were acknowledged before this call, unless backups are paused. The
-    /// job archives nothing afterwards.
+    /// Archives all writes that were acknowledged before this call. The job archives nothing
+    /// afterwards.
     ///
     /// # Errors
     ///
-    /// Describes why the target may lack some writes: archiving has failed or has not finished
-    /// within ten seconds, or a file of an earlier backup is missing.
+    /// Describes why the target may lack some writes: archiving is paused, has failed or has not
+    /// finished within ten seconds, or a file of an earlier backup is missing.
     pub async fn write(&self, cell: &Cell) -> Result<(), String> {
         if cell.state().backups.schedule.paused {
-            return Ok(());
+            return Err("backups are paused".to_owned());
         }
         self.requested.set(()).ok();
         match timeout(FINAL_ARCHIVE_TIMEOUT, self.outcome.wait()).await {
@@ -96,20 +95,10 @@ impl skein_cell::Job for BackUp {
         };
         let patience = Duration::from_secs(120);
         let job = Job { source: cell, target, random: &random, patience, progress: &|_| () };
-        let (status, newest, is_check_due, has_backed_up) = Default::default();
+        let (status, newest, is_check_due) = Default::default();
         let (repository, reports) = (target.of(&name), &self.reports);
-        let scheduler = Scheduler {
-            cell,
-            report,
-            job,
-            repository,
-            expected,
-            reports,
-            status,
-            newest,
-            is_check_due,
-            has_backed_up,
-        };
+        let scheduler =
+            Scheduler { cell, report, job, repository, expected, reports, status, newest, is_check_due };
         match scheduler.renew_lease(true).await {
             Ok(true) => {
                 tracing::info!(to = target.address(), "this peer is now running the cell's backups");
@@ -141,12 +130,19 @@ struct Scheduler<'a> {
     reports: &'a Reports,
     /// Whether the target's damage records have changed since the last check.
     is_check_due: AtomicBool,
-    /// Whether a backup has been written or resumed since the catalog's keys were archived.
-    has_backed_up: AtomicBool,
     status: Mutex<BackupStatus>,
     /// The backup that archiving continues from. `None` until a backup has confirmed that the
     /// target is healthy.
-    newest: Mutex<Option<Manifest>>,
+    newest: Mutex<Option<ChainEnd>>,
+}
+
+/// The newest backup or archive part in a chain.
+#[derive(Clone)]
+struct ChainEnd {
+    manifest: Manifest,
+    /// The catalog keys that a restore of the chain would find. After a restart, they are unknown
+    /// until the next archive part.
+    keys: Option<Page>,
 }
 
 /// What archiving keeps from one part to the next.
@@ -154,8 +150,10 @@ struct Scheduler<'a> {
 struct ArchiveState {
     /// The numbers of the recent parts.
     remembered: VecDeque<u64>,
-    /// The digest of the catalog keys that a restore would find, and when it was last compared.
-    keys: Option<(Digest, Instant)>,
+    /// When the catalog's keys were last read.
+    keys_read: Option<Instant>,
+    /// Whether the server is stopping.
+    is_last: bool,
 }
 
 impl Scheduler<'_> {
@@ -276,7 +274,7 @@ impl Scheduler<'_> {
 
     /// Archives all rows and catalog keys, and checks that the resulting chain has all its files.
     async fn archive_last(&self, state: &mut ArchiveState) -> Result<(), String> {
-        state.keys = None;
+        state.is_last = true;
         // Shortly after a start, the backup to continue from is still being written or looked up.
         while !self.archive_if_ready(state).await {
             let BackupStatus { running, backup_trouble, .. } = locked(&self.status).clone();
@@ -302,38 +300,36 @@ impl Scheduler<'_> {
         true
     }
 
-    async fn archive_once(&self, newest: &Manifest, state: &mut ArchiveState) -> Result<(), BackupError> {
-        let ArchiveState { remembered, keys: archived_keys } = state;
+    async fn archive_once(&self, newest: &ChainEnd, state: &mut ArchiveState) -> Result<(), BackupError> {
         let job = Job { patience: ARCHIVE_EVERY, ..self.job };
-        // After a failure or another backup, it is unknown which keys a restore would find.
-        let has_backed_up = self.has_backed_up.swap(false, Ordering::Relaxed);
-        let mut known = archived_keys.take().filter(|_| !has_backed_up);
-        let mut keys = None;
-        // Read the keys before the cut, so that the progress of an import is never ahead of its rows.
-        if known.is_none_or(|(digest, at)| digest.bytes / KEY_BYTES_PER_SECOND <= at.elapsed().as_secs()) {
-            let page = job.catalog_keys().await?;
-            let before = known.replace((page.digest, Instant::now()));
-            keys = before.is_none_or(|(digest, _)| digest != page.digest).then_some(page);
-        }
+        let is_recent = |keys: &&Page| {
+            let pause = Duration::from_secs(keys.digest.bytes / KEY_BYTES_PER_SECOND);
+            !state.is_last && state.keys_read.is_some_and(|at| at.elapsed() < pause)
+        };
+        let (keys, keys_read) = match newest.keys.as_ref().filter(is_recent) {
+            Some(keys) => (keys.clone(), state.keys_read),
+            None => (job.catalog_keys().await?, Some(Instant::now())),
+        };
+        let changed =
+            Some(&keys).filter(|keys| newest.keys.as_ref().is_none_or(|it| it.digest != keys.digest));
         let cut = job.cut().await?;
-        let always = IDLE_EVERY < self.age(newest.id.until.0) || self.is_backup_due(cut.time);
-        let has_keys = keys.is_some();
-        let written = job.archive(newest, &cut, keys, always).await?;
-        *archived_keys = known.filter(|_| written.is_some() || !has_keys);
-        if let Some(written) = written {
-            counter!("skein_backup_bytes_total").increment(written.stored_bytes());
-            remembered.push_back(written.id.number);
+        let is_idle = IDLE_EVERY < self.age(newest.manifest.id.until.0);
+        let always = state.is_last || is_idle || self.is_backup_due(cut.time);
+        if let Some(manifest) = job.archive(&newest.manifest, &cut, changed, always).await? {
+            counter!("skein_backup_bytes_total").increment(manifest.stored_bytes());
+            state.remembered.push_back(manifest.id.number);
             // Leave `newest` unset if verification has cleared it in the meantime because the chain
             // is broken.
             if let Some(newest) = &mut *locked(&self.newest) {
-                *newest = written;
+                *newest = ChainEnd { manifest, keys: Some(keys) };
             }
         }
+        state.keys_read = keys_read;
         if !locked(&self.status).needs_full {
             locked(&self.status).restorable = Some(cut.time.0);
         }
-        if REMEMBERED < remembered.len()
-            && let Some(number) = remembered.pop_front()
+        if REMEMBERED < state.remembered.len()
+            && let Some(number) = state.remembered.pop_front()
         {
             self.cell.request(Request::Remember(number, false)).await?;
         }
@@ -353,9 +349,8 @@ impl Scheduler<'_> {
                 self.check().await;
             }
             let newest = locked(&self.newest).clone();
-            if !self.schedule().paused
-                && newest.as_ref().is_none_or(|newest| self.is_backup_due(newest.id.until))
-            {
+            let is_due = |it: &ChainEnd| it.keys.is_some() && self.is_backup_due(it.manifest.id.until);
+            if !self.schedule().paused && newest.as_ref().is_none_or(is_due) {
                 locked(&self.status).running = true;
                 let done = self.back_up_once(newest).await;
                 // Retry soon if the target is unexpectedly empty: the check is cheap, and the disk
@@ -375,7 +370,7 @@ impl Scheduler<'_> {
         }
     }
 
-    async fn back_up_once(&self, newest: Option<Manifest>) -> Result<(), BackupError> {
+    async fn back_up_once(&self, newest: Option<ChainEnd>) -> Result<(), BackupError> {
         let backed_up = locked(&self.status).backed_up;
         if backed_up.is_some() {
             let checked = self.job.check_not_empty(self.repository.cell()).await;
@@ -383,23 +378,22 @@ impl Scheduler<'_> {
         }
         // End the backup at the same cut as the newest archive part, so that it supersedes all
         // parts up to that cut.
-        let cut = match newest {
-            Some(newest) => newest.cut,
-            None => {
+        let (cut, keys) = match newest {
+            Some(ChainEnd { manifest, keys: Some(keys) }) => (manifest.cut, keys),
+            _ => {
                 self.pin(backed_up).await?;
+                let keys = self.job.catalog_keys().await?;
                 let cut = self.job.cut().await?;
                 // After a restart, resume archiving immediately if possible.
-                if let Some(newest) = self.job.resume(&cut.cell).await? {
-                    *locked(&self.newest) = Some(newest);
-                    self.has_backed_up.store(true, Ordering::Relaxed);
+                if let Some(manifest) = self.job.resume(&cut.cell).await? {
+                    *locked(&self.newest) = Some(ChainEnd { manifest, keys: None });
                     return Ok(());
                 }
-                cut
+                (cut, keys)
             }
         };
         let is_damaged = locked(&self.status).needs_full;
-        let written = self.job.back_up(&cut, is_damaged).await;
-        self.has_backed_up.store(true, Ordering::Relaxed);
+        let written = self.job.back_up(&cut, &keys, is_damaged).await;
         if let Err(BackupError::Foreign(_)) = written {
             *locked(&self.newest) = None;
         }
@@ -414,7 +408,7 @@ impl Scheduler<'_> {
             );
             counter!("skein_backup_bytes_total").increment(bytes);
             if backup.id.until == cut.time {
-                locked(&self.newest).get_or_insert(backup);
+                locked(&self.newest).get_or_insert(ChainEnd { manifest: backup, keys: Some(keys.clone()) });
             }
         }
         {

@@ -41,10 +41,11 @@ impl<P: Peer> Client<P> {
             if choice == 0 && self.shared.plan.seed.is_multiple_of(3) {
                 return job.run(true).await.map(drop);
             }
+            let keys = job.catalog_keys().await?;
             let cut = job.cut().await?;
             match job.resume(&cut.cell).await?.filter(|_| 4 < choice) {
-                Some(newest) => job.archive(&newest, &cut, None, true).await.map(drop)?,
-                None => job.back_up(&cut, false).await.map(drop)?,
+                Some(newest) => job.archive(&newest, &cut, Some(&keys), true).await.map(drop)?,
+                None => job.back_up(&cut, &keys, false).await.map(drop)?,
             }
             target.of(&cut.cell).prune(Keep::default(), TxClock(self.shared.invoked()), false).await.map(drop)
         });

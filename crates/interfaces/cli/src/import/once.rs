@@ -151,11 +151,15 @@ impl ImportLock {
 
 /// Loads a file for `skein serve --import`. Returns the message to print, or `None` if the file has
 /// already been loaded.
+///
+/// `may_be_restored` tells whether the table may come from a backup. The backup's catalog keys can
+/// be older than its rows, so the file may have been loaded even if no key says so.
 pub async fn load(
     load: &Load,
     host: HostId,
     target: Target,
     admin: Target,
+    may_be_restored: impl Fn() -> bool,
     stop: watch::Receiver<bool>,
 ) -> Result<Option<String>, CliError> {
     let mut lock = ImportLock::new(load, host, target.clone());
@@ -182,6 +186,16 @@ pub async fn load(
         let waits_for = match lock.look().await {
             Ok(()) => match &lock.found {
                 Some((Note { progress: None, .. }, _)) => return Ok(None),
+                None if may_be_restored() => {
+                    return Err(CliError::new(
+                        Exit::Failed,
+                        format!("cannot import {}", load.file.display()),
+                    )
+                    .because(format!("{} exists in this restored cell, and may have newer rows", load.table))
+                    .next(
+                        "omit --import, or use `skein import` to overwrite the rows; nothing was changed",
+                    ));
+                }
                 Some((note, version)) if note.host != lock.host => {
                     if seen.as_ref() != Some(version) {
                         (seen, since) = (Some(version.clone()), Instant::now());

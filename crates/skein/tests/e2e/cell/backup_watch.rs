@@ -9,6 +9,7 @@ use crate::support::shared::written;
 use crate::support::start::{Process, try_start};
 use crate::support::wire::ask;
 use crate::support::{noise, said, skein, within};
+use skein_backup::{BackupId, Kind};
 use std::fs;
 use std::path::{Path, PathBuf};
 
@@ -301,6 +302,47 @@ fn catalog_keys_are_archived_so_that_a_restored_cell_does_not_import_a_file_agai
     let peer = solo(&dir, &flags);
     peer.server.wait_for_line(&format!("{file} was already imported"));
     assert_eq!((peer.get("/fruit/1").text(), peer.get("/catalog/deleted").status), ("7", 404));
+}
+
+#[test]
+#[ignore = "takes ten seconds or more; .ci/run includes it"]
+fn a_backup_has_no_catalog_keys_from_after_its_timestamp() {
+    let ground = Ground::new();
+    let (dir, target, restored) = (path(&ground, "db"), path(&ground, "backups"), path(&ground, "new"));
+    let peer = solo(&dir, &["--backup-to", &target]);
+    peer.command(&["backup", "schedule", "--every", "10s"]);
+    // The key never has a higher number than the row.
+    let mut number = 0;
+    let increment = within(|| {
+        number += 1;
+        ["/table/2?key=n", "/catalog/n"].iter().for_each(|it| _ = peer.put(it, &number.to_string()));
+        let files =
+            if 1 < number && Path::new(&target).exists() { files_in(&target, "backups") } else { vec![] };
+        let ids = files.iter().filter_map(|file| BackupId::parse(file.file_name()?.to_str()?));
+        ids.filter(|id| id.kind == Kind::Increment).min()
+    });
+    peer.server.kill();
+    ends(0, &["restore", &target, &restored, "--at", &increment.until.0.to_string()]);
+    let peer = solo(&restored, &[]);
+    let [row, key] = ["/table/2?key=n", "/catalog/n"].map(|it| peer.get(it).json().as_u64().unwrap());
+    assert!(key <= row, "the key is {key}, and the row {row}");
+}
+
+#[test]
+fn a_restored_table_is_not_overwritten_if_the_record_of_its_import_is_missing() {
+    let ground = Ground::new();
+    let (target, file) = (path(&ground, "backups"), path(&ground, "in.jsonl"));
+    fs::write(&file, r#"{"id":1}"#).unwrap();
+    let old = solo(&path(&ground, "old"), &[]);
+    old.command(&["table", "create", "fruit"]);
+    old.put("/fruit/1", "7");
+    back_up(&old, &[&target]);
+    let [fruit, nuts] = ["fruit", "nuts"].map(|table| format!("{table}:id={file}"));
+    let new =
+        solo(&path(&ground, "new"), &["--restore-from", &target, "--import", &fruit, "--import", &nuts]);
+    new.server.wait_for_line("imported 1 row into nuts");
+    assert_eq!(new.get("/fruit/1").text(), "7");
+    within(|| new.server.complaints().contains("fruit exists in this restored cell").then_some(()));
 }
 
 #[test]

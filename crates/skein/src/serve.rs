@@ -666,12 +666,13 @@ async fn load(
     key: String,
     stop: watch::Receiver<bool>,
 ) {
+    let mut loaded_tables = Vec::new();
     for load in loads {
         let targets = (target(addrs.http, &key), target(addrs.admin, &key));
         let may_be_restored = || {
             let state = cell.state();
             let exists = load.table.parse::<TableId>().is_ok() || state.schema.table(&load.table).is_some();
-            state.backups.restored.is_some() && exists
+            state.backups.restored.is_some() && exists && !loaded_tables.contains(&load.table)
         };
         let outcome = match targets {
             (Ok(http), Ok(admin)) => {
@@ -680,7 +681,10 @@ async fn load(
             (Err(e), _) | (_, Err(e)) => Err(CliError::new(Exit::Failed, "cannot import a file").because(e)),
         };
         match outcome {
-            Ok(Some(text)) => output::out(text),
+            Ok(Some(text)) => {
+                output::out(text);
+                loaded_tables.push(load.table);
+            }
             Ok(None) => {
                 output::out(format_args!("{} was already imported into {}", load.file.display(), load.table))
             }

@@ -264,8 +264,10 @@ impl Job<'_> {
         let repository = self.target.of(&cut.cell);
         let after = if parent.id.kind == Kind::Archive { parent.id.since } else { parent.id.until };
         for id in repository.ending_after(after).await? {
-            if id != parent.id {
-                self.check_is_ours(&repository.manifest(id).await?).await?;
+            if id != parent.id
+                && let Some(other) = unless_damaged(repository.manifest(id).await.map(Some))?
+            {
+                self.check_is_ours(&other).await?;
             }
         }
         self.publish(manifest).await.map(Some)

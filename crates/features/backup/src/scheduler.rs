@@ -39,8 +39,8 @@ const INSPECT_EVERY: Duration = Duration::from_secs(10);
 const KEY_BYTES_PER_SECOND: u64 = 64 << 10;
 /// How long a stopping server waits for its last writes to be archived.
 const FINAL_ARCHIVE_TIMEOUT: Duration = Duration::from_secs(10);
-/// How often a stopping server checks whether there is a backup to continue from.
-const FINAL_ARCHIVE_POLL: Duration = Duration::from_millis(50);
+/// How often archiving checks whether there is a backup to continue from.
+const READY_POLL: Duration = Duration::from_millis(100);
 
 /// A handle with which a stopping server archives its last writes.
 #[derive(Debug, Clone, Default)]
@@ -262,9 +262,9 @@ impl Scheduler<'_> {
     async fn archive(&self, last: &FinalArchive) {
         let mut state = ArchiveState::default();
         loop {
-            let next = Instant::now() + ARCHIVE_EVERY;
-            self.archive_if_ready(&mut state).await;
-            if timeout_at(next, last.requested.wait()).await.is_ok() {
+            let start = Instant::now();
+            let pause = if self.archive_if_ready(&mut state).await { ARCHIVE_EVERY } else { READY_POLL };
+            if timeout_at(start + pause, last.requested.wait()).await.is_ok() {
                 break;
             }
         }
@@ -279,7 +279,7 @@ impl Scheduler<'_> {
         while !self.archive_if_ready(state).await {
             let BackupStatus { running, backup_trouble, .. } = locked(&self.status).clone();
             backup_trouble.filter(|_| !running).map_or(Ok(()), Err)?;
-            sleep(FINAL_ARCHIVE_POLL).await;
+            sleep(READY_POLL).await;
         }
         locked(&self.status).archive_trouble.clone().map_or(Ok(()), Err)?;
         let intact = self.job.resume(self.repository.cell()).await.map_err(|error| error.to_string())?;
@@ -349,7 +349,10 @@ impl Scheduler<'_> {
                 self.check().await;
             }
             let newest = locked(&self.newest).clone();
-            let is_due = |it: &ChainEnd| it.keys.is_some() && self.is_backup_due(it.manifest.id.until);
+            // After a restart, wait for the first archive part, unless archiving fails.
+            let is_failing = locked(&self.status).archive_trouble.is_some();
+            let is_due =
+                |it: &ChainEnd| (it.keys.is_some() || is_failing) && self.is_backup_due(it.manifest.id.until);
             if !self.schedule().paused && newest.as_ref().is_none_or(is_due) {
                 locked(&self.status).running = true;
                 let done = self.back_up_once(newest).await;
@@ -380,12 +383,14 @@ impl Scheduler<'_> {
         // parts up to that cut.
         let (cut, keys) = match newest {
             Some(ChainEnd { manifest, keys: Some(keys) }) => (manifest.cut, keys),
-            _ => {
+            newest => {
                 self.pin(backed_up).await?;
                 let keys = self.job.catalog_keys().await?;
                 let cut = self.job.cut().await?;
                 // After a restart, resume archiving immediately if possible.
-                if let Some(manifest) = self.job.resume(&cut.cell).await? {
+                if newest.is_none()
+                    && let Some(manifest) = self.job.resume(&cut.cell).await?
+                {
                     *locked(&self.newest) = Some(ChainEnd { manifest, keys: None });
                     return Ok(());
                 }

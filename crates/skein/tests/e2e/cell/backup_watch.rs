@@ -257,14 +257,12 @@ fn a_single_server_archives_its_last_writes_when_it_stops() {
 }
 
 #[test]
+#[ignore = "takes ten seconds or more; .ci/run includes it"]
 fn a_server_warns_if_its_last_writes_cannot_be_restored() {
-    let unmount = |target: &str| {
-        fs::rename(target, format!("{target}.unmounted")).unwrap();
-        fs::write(target, "not a directory").unwrap();
-    };
+    let unmount: fn(&str) = |target| fs::rename(target, format!("{target}.unmounted")).unwrap();
     let delete_runs =
         |target: &str| files_in(target, "runs").iter().for_each(|it| fs::remove_file(it).unwrap());
-    for damage in [unmount, delete_runs] {
+    for (damage, cause) in [(unmount, "the directory is missing"), (delete_runs, "backups are damaged")] {
         let ground = Ground::new();
         let (dir, target) = (path(&ground, "db"), path(&ground, "backups"));
         let mut peer = solo(&dir, &["--backup-to", &target]);
@@ -273,7 +271,9 @@ fn a_server_warns_if_its_last_writes_cannot_be_restored() {
         peer.put("/table/2?key=last", "2");
         peer.server.terminate();
         assert_eq!(peer.server.wait().code(), Some(0));
-        assert!(peer.server.complaints().contains("the backup target may lack the last writes"));
+        let log = peer.server.complaints();
+        let warning = log.split_once("the backup target may lack the last writes");
+        assert!(warning.is_some_and(|(_, rest)| rest.contains(cause)), "{log}");
     }
 }
 
@@ -332,17 +332,36 @@ fn a_backup_has_no_catalog_keys_from_after_its_timestamp() {
 fn a_restored_table_is_not_overwritten_if_the_record_of_its_import_is_missing() {
     let ground = Ground::new();
     let (target, file) = (path(&ground, "backups"), path(&ground, "in.jsonl"));
-    fs::write(&file, r#"{"id":1}"#).unwrap();
+    fs::write(&file, r#"{"id":1,"name":"a"}"#).unwrap();
     let old = solo(&path(&ground, "old"), &[]);
     old.command(&["table", "create", "fruit"]);
     old.put("/fruit/1", "7");
     back_up(&old, &[&target]);
-    let [fruit, nuts] = ["fruit", "nuts"].map(|table| format!("{table}:id={file}"));
+    let imports = ["fruit:id", "nuts:id", "nuts:name"].map(|it| format!("--import={it}={file}"));
     let new =
-        solo(&path(&ground, "new"), &["--restore-from", &target, "--import", &fruit, "--import", &nuts]);
-    new.server.wait_for_line("imported 1 row into nuts");
+        solo(&path(&ground, "new"), &["--restore-from", &target, &imports[0], &imports[1], &imports[2]]);
+    (0..2).for_each(|_| _ = new.server.wait_for_line("imported 1 row into nuts"));
     assert_eq!(new.get("/fruit/1").text(), "7");
     within(|| new.server.complaints().contains("fruit exists in this restored cell").then_some(()));
+}
+
+#[test]
+#[ignore = "takes ten seconds or more; .ci/run includes it"]
+fn a_damaged_backup_outside_the_chain_does_not_stop_archiving() {
+    let ground = Ground::new();
+    let (dir, target) = (path(&ground, "db"), path(&ground, "backups"));
+    let peer = solo(&dir, &["--backup-to", &target]);
+    await_archive(&peer);
+    back_up(&peer, &[&target]);
+    await_archive(&peer);
+    peer.server.kill();
+    let manual =
+        files_in(&target, "backups").into_iter().find(|it| it.to_string_lossy().contains("_increment_"));
+    fs::write(manual.unwrap(), "junk").unwrap();
+    let peer = solo(&dir, &["--backup-to", &target]);
+    peer.put("/table/2?key=new", "2");
+    peer.server.stop();
+    assert_eq!(solo(&path(&ground, "new"), &["--restore-from", &target]).get("/table/2?key=new").text(), "2");
 }
 
 #[test]

@@ -303,7 +303,9 @@ fn a_server_replaces_a_damaged_chain_and_notices_its_copy_and_a_vanished_target(
         // while it writes a file.
         remove_in_use(Path::new(&target));
         cell.put("/table/0x2?key=a", "3");
-        cell.command(&["status"]).contains("the directory is missing").then_some(())
+        // Either archiving or the inspection of the damage records notices it first.
+        let status = cell.command(&["status"]);
+        (status.contains("the directory is missing") || status.contains("is empty now")).then_some(())
     });
 }
 

@@ -131,7 +131,8 @@ impl Job<'_> {
         Ok(Plan { parent: chain.into_iter().next(), full: full || is_outgrown })
     }
 
-    /// Backs up the cell as of a cut, with [`keys`](Job::catalog_keys), and returns what was written.
+    /// Backs up the cell as of a cut, and returns what was written. `keys` comes from
+    /// [`Job::catalog_keys`].
     ///
     /// Writes an incremental backup if the target has an intact backup to base it on. Also writes a
     /// full backup at the same timestamp if there is no such backup, if the increments have

@@ -30,7 +30,6 @@ use skein_cli::signals::Stops;
 use skein_cli::units::{Bytes, CopyRate};
 use skein_cli::{import, output};
 use skein_client::Token;
-use skein_model::TableId;
 use skein_server::{Access, BindError, ReservedPort, Server, ServerConfig, install_metrics};
 use skein_storage::disk::HeldDir;
 use skein_storage::drives::DrivesError;
@@ -666,25 +665,20 @@ async fn load(
     key: String,
     stop: watch::Receiver<bool>,
 ) {
-    let mut loaded_tables = Vec::new();
+    let is_restored = || async {
+        let state = cell.catalog().read_linearizable(skein_cell::step_deadline()).await;
+        state.map(|state| state.backups.restored.is_some()).map_err(|error| error.to_string())
+    };
     for load in loads {
         let targets = (target(addrs.http, &key), target(addrs.admin, &key));
-        let may_be_restored = || {
-            let state = cell.state();
-            let exists = load.table.parse::<TableId>().is_ok() || state.schema.table(&load.table).is_some();
-            state.backups.restored.is_some() && exists && !loaded_tables.contains(&load.table)
-        };
         let outcome = match targets {
             (Ok(http), Ok(admin)) => {
-                import::once::load(&load, cell.host(), http, admin, may_be_restored, stop.clone()).await
+                import::once::load(&load, cell.host(), http, admin, is_restored, stop.clone()).await
             }
             (Err(e), _) | (_, Err(e)) => Err(CliError::new(Exit::Failed, "cannot import a file").because(e)),
         };
         match outcome {
-            Ok(Some(text)) => {
-                output::out(text);
-                loaded_tables.push(load.table);
-            }
+            Ok(Some(text)) => output::out(text),
             Ok(None) => {
                 output::out(format_args!("{} was already imported into {}", load.file.display(), load.table))
             }

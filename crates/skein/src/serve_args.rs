@@ -75,7 +75,7 @@ pub struct ServeArgs {
     #[arg(long, value_name = "FILE", env = "SKEIN_CONFIG")]
     pub config: Option<PathBuf>,
     /// Import FILE into TABLE once after startup, using the JSON field or CSV column KEY as the row
-    /// key. Creates the table if it does not exist
+    /// key. Creates the table if it does not exist. A restored cell imports nothing
     #[arg(long, value_name = "TABLE:KEY=FILE", value_parser = parse_load)]
     pub import: Vec<Load>,
     /// Write process ID and addresses to FILE as JSON once the server is ready; removed at exit

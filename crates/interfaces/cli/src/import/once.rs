@@ -152,14 +152,15 @@ impl ImportLock {
 /// Loads a file for `skein serve --import`. Returns the message to print, or `None` if the file has
 /// already been loaded.
 ///
-/// `may_be_restored` tells whether the table may come from a backup. The backup's catalog keys can
-/// be older than its rows, so the file may have been loaded even if no key says so.
-pub async fn load(
+/// `is_restored` tells whether the cell was restored from a backup, or why that is not known yet.
+/// Such a cell imports nothing. Its catalog keys can be older than its rows, so the import may have
+/// finished, and the rows may have changed since, even if no key says so.
+pub async fn load<F: Future<Output = Result<bool, String>>>(
     load: &Load,
     host: HostId,
     target: Target,
     admin: Target,
-    may_be_restored: impl Fn() -> bool,
+    is_restored: impl Fn() -> F,
     stop: watch::Receiver<bool>,
 ) -> Result<Option<String>, CliError> {
     let mut lock = ImportLock::new(load, host, target.clone());
@@ -183,18 +184,16 @@ pub async fn load(
     let started = Instant::now();
     let (mut seen, mut since, mut reported) = (None, Instant::now(), false);
     loop {
-        let waits_for = match lock.look().await {
-            Ok(()) => match &lock.found {
+        let waits_for = match lock.look().await.and(is_restored().await) {
+            Ok(is_restored) => match &lock.found {
                 Some((Note { progress: None, .. }, _)) => return Ok(None),
-                None if may_be_restored() => {
+                _ if is_restored => {
                     return Err(CliError::new(
                         Exit::Failed,
                         format!("cannot import {}", load.file.display()),
                     )
-                    .because(format!("{} exists in this restored cell, and may have newer rows", load.table))
-                    .next(
-                        "omit --import, or use `skein import` to overwrite the rows; nothing was changed",
-                    ));
+                    .because("this cell was restored from a backup, and the file could overwrite newer rows")
+                    .next("omit --import, and use `skein import` if rows are missing; nothing was changed"));
                 }
                 Some((note, version)) if note.host != lock.host => {
                     if seen.as_ref() != Some(version) {

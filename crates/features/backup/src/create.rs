@@ -120,9 +120,9 @@ impl Job<'_> {
             None => Ok(Vec::new()),
         };
         let chain = unless_damaged(chain)?;
-        unless_damaged(self.newest(&repository, &timeline).await)?;
+        self.check_newest_is_ours(&repository, &timeline).await?;
         if let Some(parent) = chain.first() {
-            self.check_is_ours(parent).await?;
+            self.check_is_ours(&repository, parent.id).await?;
         }
         let is_outgrown = chain.split_last().is_none_or(|(full, increments)| {
             CHAIN_MAX <= increments.len()
@@ -212,21 +212,24 @@ impl Job<'_> {
     pub async fn resume(&self, cell: &str) -> Result<Option<Manifest>, BackupError> {
         let repository = self.target.of(cell);
         let timeline = repository.timeline().await?;
-        let Some(newest) = unless_damaged(self.newest(&repository, &timeline).await)? else {
-            return Ok(None);
-        };
-        unless_damaged(repository.sound_chain(&timeline, newest.id).await.map(|_| Some(newest)))
+        self.check_newest_is_ours(&repository, &timeline).await?;
+        let Some(newest) = timeline.newest() else { return Ok(None) };
+        Ok(unless_damaged(repository.sound_chain(&timeline, newest).await)?.into_iter().next())
     }
 
-    /// The newest backup, if there is one. Fails if another cell wrote it.
-    async fn newest(
+    /// Fails if a copy of this cell wrote the newest backup whose writer can be determined.
+    async fn check_newest_is_ours(
         &self,
         repository: &Repository,
         timeline: &Timeline,
-    ) -> Result<Option<Manifest>, BackupError> {
-        let Some(id) = timeline.newest() else { return Ok(None) };
-        let newest = repository.manifest(id).await?;
-        self.check_is_ours(&newest).await.map(|()| Some(newest))
+    ) -> Result<(), BackupError> {
+        for id in timeline.all().iter().rev() {
+            match self.check_is_ours(repository, *id).await {
+                Err(BackupError::Damaged { .. }) => {}
+                checked => return checked,
+            }
+        }
+        Ok(())
     }
 
     /// Reads all keys under `/catalog`. They have no history, so read them before the backup's cut.
@@ -264,19 +267,20 @@ impl Job<'_> {
         // the same backup chain.
         let repository = self.target.of(&cut.cell);
         let after = if parent.id.kind == Kind::Archive { parent.id.since } else { parent.id.until };
-        for id in repository.ending_after(after).await? {
-            if id != parent.id
-                && let Some(other) = unless_damaged(repository.manifest(id).await.map(Some))?
-            {
-                self.check_is_ours(&other).await?;
-            }
+        for id in repository.ending_after(after).await?.into_iter().filter(|id| *id != parent.id) {
+            unless_damaged(self.check_is_ours(&repository, id).await)?;
         }
         self.publish(manifest).await.map(Some)
     }
 
-    async fn check_is_ours(&self, backup: &Manifest) -> Result<(), BackupError> {
-        if backup.remembered && self.ask(Request::Remembers(backup.id.number)).await? != Response::Yes(true) {
-            return Err(BackupError::Foreign(backup.id.to_string()));
+    /// Fails with [`BackupError::Foreign`] if a copy of this cell wrote the backup, and with
+    /// [`BackupError::Damaged`] if the writer cannot be determined. The manifest is read only if
+    /// this cell has no record of the backup.
+    async fn check_is_ours(&self, repository: &Repository, id: BackupId) -> Result<(), BackupError> {
+        if self.ask(Request::Remembers(id.number)).await? != Response::Yes(true)
+            && repository.manifest(id).await?.remembered
+        {
+            return Err(BackupError::Foreign(id.to_string()));
         }
         Ok(())
     }

@@ -6,7 +6,7 @@
 //! concurrently, both still write valid backups.
 
 use crate::cell_source::{CellSource, PIN_LASTS_MAX};
-use crate::source::{Page, Request, Source};
+use crate::source::{Cut, Page, Request, Source};
 use crate::watchdog::{BackupStatus, LEASE, Reports};
 use crate::{BackupError, Depth, Job, Manifest, Repository, Target};
 use metrics::{counter, gauge};
@@ -141,8 +141,19 @@ struct Scheduler<'a> {
 struct ChainEnd {
     manifest: Manifest,
     /// The catalog keys that a restore of the chain would find. After a restart, they are unknown
-    /// until the next archive part.
+    /// until the next archive part or backup.
     keys: Option<Page>,
+}
+
+/// How the next scheduled backup gets its cut.
+enum NextBackup {
+    /// The cut and the catalog keys of the newest archive part, so that the backup supersedes all
+    /// parts up to that one.
+    AtChainEnd(Box<Cut>, Page),
+    /// A new cut, because archiving fails and the chain does not advance.
+    AtNewCut,
+    /// A new cut, unless the target has an intact chain from which archiving can resume.
+    UnlessResumed,
 }
 
 /// What archiving keeps from one part to the next.
@@ -349,13 +360,17 @@ impl Scheduler<'_> {
                 self.check().await;
             }
             let newest = locked(&self.newest).clone();
-            // After a restart, wait for the first archive part, unless archiving fails.
             let is_failing = locked(&self.status).archive_trouble.is_some();
-            let is_due =
-                |it: &ChainEnd| (it.keys.is_some() || is_failing) && self.is_backup_due(it.manifest.id.until);
-            if !self.schedule().paused && newest.as_ref().is_none_or(is_due) {
+            let next = match newest {
+                None => Some(NextBackup::UnlessResumed),
+                Some(_) if is_failing => self.is_backup_due(self.cell.now()).then_some(NextBackup::AtNewCut),
+                Some(ChainEnd { manifest, keys }) => keys
+                    .filter(|_| self.is_backup_due(manifest.id.until))
+                    .map(|keys| NextBackup::AtChainEnd(Box::new(manifest.cut), keys)),
+            };
+            if let Some(next) = next.filter(|_| !self.schedule().paused) {
                 locked(&self.status).running = true;
-                let done = self.back_up_once(newest).await;
+                let done = self.back_up_once(next).await;
                 // Retry soon if the target is unexpectedly empty: the check is cheap, and the disk
                 // may be about to be mounted.
                 let is_emptied = matches!(done, Err(BackupError::Emptied(_)));
@@ -373,22 +388,19 @@ impl Scheduler<'_> {
         }
     }
 
-    async fn back_up_once(&self, newest: Option<ChainEnd>) -> Result<(), BackupError> {
+    async fn back_up_once(&self, next: NextBackup) -> Result<(), BackupError> {
         let backed_up = locked(&self.status).backed_up;
         if backed_up.is_some() {
             let checked = self.job.check_not_empty(self.repository.cell()).await;
             checked.inspect_err(|_| *locked(&self.newest) = None)?;
         }
-        // End the backup at the same cut as the newest archive part, so that it supersedes all
-        // parts up to that cut.
-        let (cut, keys) = match newest {
-            Some(ChainEnd { manifest, keys: Some(keys) }) => (manifest.cut, keys),
-            newest => {
+        let (cut, keys) = match next {
+            NextBackup::AtChainEnd(cut, keys) => (*cut, keys),
+            NextBackup::AtNewCut | NextBackup::UnlessResumed => {
                 self.pin(backed_up).await?;
                 let keys = self.job.catalog_keys().await?;
                 let cut = self.job.cut().await?;
-                // After a restart, resume archiving immediately if possible.
-                if newest.is_none()
+                if matches!(next, NextBackup::UnlessResumed)
                     && let Some(manifest) = self.job.resume(&cut.cell).await?
                 {
                     *locked(&self.newest) = Some(ChainEnd { manifest, keys: None });
@@ -412,8 +424,10 @@ impl Scheduler<'_> {
                 "wrote a backup"
             );
             counter!("skein_backup_bytes_total").increment(bytes);
-            if backup.id.until == cut.time {
-                locked(&self.newest).get_or_insert(ChainEnd { manifest: backup, keys: Some(keys.clone()) });
+            let mut newest = locked(&self.newest);
+            if backup.id.until == cut.time && newest.as_ref().is_none_or(|it| it.manifest.id.until < cut.time)
+            {
+                *newest = Some(ChainEnd { manifest: backup, keys: Some(keys.clone()) });
             }
         }
         {

@@ -10,6 +10,10 @@ use crate::support::start::{Process, try_start};
 use crate::support::wire::ask;
 use crate::support::{noise, said, skein, within};
 use skein_backup::{BackupId, Kind};
+use skein_bulk::plan::{Deal, RunId};
+use skein_bulk::progress::{FileFacts, Job, Progress};
+use skein_bulk::source::Format;
+use skein_model::{TableId, TxClock};
 use std::fs;
 use std::path::{Path, PathBuf};
 
@@ -329,20 +333,84 @@ fn a_backup_has_no_catalog_keys_from_after_its_timestamp() {
 }
 
 #[test]
-fn a_restored_table_is_not_overwritten_if_the_record_of_its_import_is_missing() {
+fn a_restored_cell_imports_nothing_if_the_record_of_an_import_is_missing_or_unfinished() {
     let ground = Ground::new();
     let (target, file) = (path(&ground, "backups"), path(&ground, "in.jsonl"));
     fs::write(&file, r#"{"id":1,"name":"a"}"#).unwrap();
-    let old = solo(&path(&ground, "old"), &[]);
-    old.command(&["table", "create", "fruit"]);
-    old.put("/fruit/1", "7");
+    let imports = ["fruit:id", "fruit:name"].map(|it| format!("--import={it}={file}"));
+    let old = solo(&path(&ground, "old"), &[&imports[0]]);
+    old.server.wait_for_line("imported 1 row");
+    // Replace the record with one of an import that has only just begun.
+    let record = format!("/catalog/imported%2F{:08x}", crc32c::crc32c(format!("fruit:id={file}").as_bytes()));
+    let mut begun = old.get(&record).json();
+    let facts = FileFacts::default();
+    let job = Job { table: "fruit".into(), key: None, format: Format::Jsonl, numbers: true, file: facts };
+    let deal = Deal { table: TableId(1), cohorts: 1, lanes: 4, batch: 500 };
+    begun["progress"] = serde_json::to_value(Progress::new(RunId(1), job, deal, TxClock(1))).unwrap();
+    old.put(&record, &begun.to_string());
+    let rows = ["/fruit/1", "/fruit/a"];
+    rows.iter().for_each(|row| _ = old.put(row, "7"));
     back_up(&old, &[&target]);
-    let imports = ["fruit:id", "nuts:id", "nuts:name"].map(|it| format!("--import={it}={file}"));
-    let new =
-        solo(&path(&ground, "new"), &["--restore-from", &target, &imports[0], &imports[1], &imports[2]]);
-    (0..2).for_each(|_| _ = new.server.wait_for_line("imported 1 row into nuts"));
-    assert_eq!(new.get("/fruit/1").text(), "7");
-    within(|| new.server.complaints().contains("fruit exists in this restored cell").then_some(()));
+
+    let new = solo(&path(&ground, "new"), &["--restore-from", &target, &imports[0], &imports[1]]);
+    let rejected = || new.server.complaints().matches("this cell was restored from a backup").count();
+    within(|| {
+        rows.iter().for_each(|row| assert_eq!(new.get(row).text(), "7"));
+        (rejected() == 2).then_some(())
+    });
+}
+
+#[test]
+#[ignore = "takes ten seconds or more; .ci/run includes it"]
+fn scheduled_backups_continue_while_archiving_fails() {
+    let ground = Ground::new();
+    let (dir, target) = (path(&ground, "db"), path(&ground, "backups"));
+    let peer = solo(&dir, &["--backup-to", &target]);
+    (0..2).for_each(|_| await_archive(&peer));
+    peer.server.kill();
+    // Archiving cannot tell who wrote this part. A backup does not need to know, because the part
+    // is not the newest one.
+    let newest = files_in(&target, "backups").pop().unwrap();
+    let id = BackupId::parse(newest.file_name().unwrap().to_str().unwrap()).unwrap();
+    let foreign = BackupId { until: id.until.prev(), since: id.until.prev().prev(), number: 0, ..id };
+    fs::write(newest.with_file_name(foreign.to_string()), "skein-backup 2 x\n").unwrap();
+
+    let peer = solo(&dir, &["--backup-to", &target]);
+    let time = written(&peer.put("/table/2?key=new", "2"));
+    within(|| status(&peer)["archiveTrouble"].is_string().then_some(()));
+    // The next backup is due now, but was not at the time of the newest part.
+    let every = (time - status(&peer)["backedUp"].as_u64().unwrap()).div_ceil(1_000_000);
+    peer.command(&["backup", "schedule", "--every", &format!("{every}s")]);
+    within(|| (Some(time) <= status(&peer)["backedUp"].as_u64()).then_some(()));
+    // Archiving continues from the new backup.
+    within(|| status(&peer)["archiveTrouble"].is_null().then_some(()));
+    await_archive(&peer);
+    peer.server.kill();
+    assert_eq!(solo(&path(&ground, "new"), &["--restore-from", &target]).get("/table/2?key=new").text(), "2");
+}
+
+#[test]
+#[ignore = "takes ten seconds or more; .ci/run includes it"]
+fn a_damaged_manifest_does_not_let_a_copy_of_the_cell_take_over_the_target() {
+    let ground = Ground::new();
+    let [dir, copy, target] = ["db", "copy", "backups"].map(|name| path(&ground, name));
+    let peer = solo(&dir, &["--backup-to", &target]);
+    await_archive(&peer);
+    peer.server.stop();
+    assert!(std::process::Command::new("cp").args(["-a", &dir, &copy]).status().unwrap().success());
+    // The original adds only archive parts, so the copy knows every full and incremental backup.
+    let peer = solo(&dir, &["--backup-to", &target]);
+    (0..2).for_each(|_| await_archive(&peer));
+    peer.server.kill();
+    let manifests = files_in(&target, "backups");
+    fs::write(manifests.last().unwrap(), "junk").unwrap();
+
+    let copy = solo(&copy, &["--backup-to", &target]);
+    assert!(ends(3, &["backup", "create", &target, "--url", &copy.server.admin]).contains("did not write"));
+    within(|| copy.command(&["status"]).contains("did not write").then_some(()));
+    assert_eq!(files_in(&target, "backups"), manifests);
+    // The original is not affected.
+    await_archive(&solo(&dir, &["--backup-to", &target]));
 }
 
 #[test]

@@ -169,8 +169,13 @@ impl Job<'_> {
         parent: Option<&Manifest>,
         keys: Option<&Page>,
     ) -> Result<Manifest, BackupError> {
-        let backup = self.publish(self.copy(from, parent, keys).await?).await?;
-        self.target.of(&backup.cut.cell).delete_checkpoints(backup.id.number, None).await;
+        let repository = self.target.of(&from.cut.cell);
+        let backup = self.copy(from, parent, keys).await?;
+        // Copying can take hours, in which a copy of this cell may have begun to use the target.
+        let check = || async { self.check_newest_is_ours(&repository, &repository.timeline().await?).await };
+        patiently(self.patience, check).await?;
+        let backup = self.publish(backup).await?;
+        repository.delete_checkpoints(backup.id.number, None).await;
         Ok(backup)
     }
 
@@ -217,17 +222,18 @@ impl Job<'_> {
         Ok(unless_damaged(repository.sound_chain(&timeline, newest).await)?.into_iter().next())
     }
 
-    /// Fails if a copy of this cell wrote the newest backup whose writer can be determined.
+    /// Fails if a copy of this cell wrote the newest backup. If that is an archive part, also
+    /// checks the backups that overlap it, because both cells may have written at the same moment.
+    /// Older parts cannot be checked, because the cell forgets them.
     async fn check_newest_is_ours(
         &self,
         repository: &Repository,
         timeline: &Timeline,
     ) -> Result<(), BackupError> {
-        for id in timeline.all().iter().rev() {
-            match self.check_is_ours(repository, *id).await {
-                Err(BackupError::Damaged { .. }) => {}
-                checked => return checked,
-            }
+        let Some(newest) = timeline.newest() else { return Ok(()) };
+        let overlaps = |id: &BackupId| newest.kind == Kind::Archive && newest.since < id.until;
+        for id in timeline.all().iter().filter(|id| **id == newest || overlaps(id)) {
+            self.check_is_ours(repository, *id).await?;
         }
         Ok(())
     }
@@ -268,21 +274,21 @@ impl Job<'_> {
         let repository = self.target.of(&cut.cell);
         let after = if parent.id.kind == Kind::Archive { parent.id.since } else { parent.id.until };
         for id in repository.ending_after(after).await?.into_iter().filter(|id| *id != parent.id) {
-            unless_damaged(self.check_is_ours(&repository, id).await)?;
+            self.check_is_ours(&repository, id).await?;
         }
         self.publish(manifest).await.map(Some)
     }
 
-    /// Fails with [`BackupError::Foreign`] if a copy of this cell wrote the backup, and with
-    /// [`BackupError::Damaged`] if the writer cannot be determined. The manifest is read only if
-    /// this cell has no record of the backup.
+    /// Fails with [`BackupError::Foreign`] if this cell has no record of writing the backup, unless
+    /// an intact manifest states that its writer could not record it.
     async fn check_is_ours(&self, repository: &Repository, id: BackupId) -> Result<(), BackupError> {
-        if self.ask(Request::Remembers(id.number)).await? != Response::Yes(true)
-            && repository.manifest(id).await?.remembered
-        {
-            return Err(BackupError::Foreign(id.to_string()));
+        if self.ask(Request::Remembers(id.number)).await? == Response::Yes(true) {
+            return Ok(());
         }
-        Ok(())
+        match unless_damaged(repository.manifest(id).await.map(Some))? {
+            Some(Manifest { remembered: false, .. }) => Ok(()),
+            _ => Err(BackupError::Foreign(id.to_string())),
+        }
     }
 
     /// Writes the remaining run files of a backup. The catalog's `keys` are written first, so a

@@ -9,6 +9,7 @@ use crate::support::shared::written;
 use crate::support::start::{Process, try_start};
 use crate::support::wire::ask;
 use crate::support::{noise, said, skein, within};
+use rustix::process::{Pid, Signal, kill_process};
 use skein_backup::{BackupId, Kind};
 use skein_bulk::plan::{Deal, RunId};
 use skein_bulk::progress::{FileFacts, Job, Progress};
@@ -366,16 +367,18 @@ fn scheduled_backups_continue_while_archiving_fails() {
     let ground = Ground::new();
     let (dir, target) = (path(&ground, "db"), path(&ground, "backups"));
     let peer = solo(&dir, &["--backup-to", &target]);
-    (0..2).for_each(|_| await_archive(&peer));
-    peer.server.kill();
-    // Archiving cannot tell who wrote this part. A backup does not need to know, because the part
-    // is not the newest one.
+    await_archive(&peer);
+    peer.command(&["backup", "schedule", "--pause"]);
+    back_up(&peer, &[&target]);
+    // Archiving cannot tell who wrote this part. A backup does not need to know, because the manual
+    // backup is newer.
     let newest = files_in(&target, "backups").pop().unwrap();
     let id = BackupId::parse(newest.file_name().unwrap().to_str().unwrap()).unwrap();
-    let foreign = BackupId { until: id.until.prev(), since: id.until.prev().prev(), number: 0, ..id };
+    let until = id.until.prev();
+    let foreign = BackupId { until, since: until.prev(), kind: Kind::Archive, number: 0, ..id };
     fs::write(newest.with_file_name(foreign.to_string()), "skein-backup 2 x\n").unwrap();
+    peer.command(&["backup", "schedule", "--resume"]);
 
-    let peer = solo(&dir, &["--backup-to", &target]);
     let time = written(&peer.put("/table/2?key=new", "2"));
     within(|| status(&peer)["archiveTrouble"].is_string().then_some(()));
     // The next backup is due now, but was not at the time of the newest part.
@@ -389,28 +392,77 @@ fn scheduled_backups_continue_while_archiving_fails() {
     assert_eq!(solo(&path(&ground, "new"), &["--restore-from", &target]).get("/table/2?key=new").text(), "2");
 }
 
-#[test]
-#[ignore = "takes ten seconds or more; .ci/run includes it"]
-fn a_damaged_manifest_does_not_let_a_copy_of_the_cell_take_over_the_target() {
-    let ground = Ground::new();
-    let [dir, copy, target] = ["db", "copy", "backups"].map(|name| path(&ground, name));
+/// Creates a cell that has backed up to a target, and a copy of its directory. Returns the two
+/// directories and the target.
+fn cell_and_copy(ground: &Ground) -> [String; 3] {
+    let [dir, copy, target] = ["db", "copy", "backups"].map(|name| path(ground, name));
     let peer = solo(&dir, &["--backup-to", &target]);
     await_archive(&peer);
     peer.server.stop();
     assert!(std::process::Command::new("cp").args(["-a", &dir, &copy]).status().unwrap().success());
-    // The original adds only archive parts, so the copy knows every full and incremental backup.
-    let peer = solo(&dir, &["--backup-to", &target]);
-    (0..2).for_each(|_| await_archive(&peer));
-    peer.server.kill();
-    let manifests = files_in(&target, "backups");
-    fs::write(manifests.last().unwrap(), "junk").unwrap();
+    [dir, copy, target]
+}
 
-    let copy = solo(&copy, &["--backup-to", &target]);
-    assert!(ends(3, &["backup", "create", &target, "--url", &copy.server.admin]).contains("did not write"));
-    within(|| copy.command(&["status"]).contains("did not write").then_some(()));
+/// Runs a server until it has archived a write. Returns the new manifests.
+fn archive_once(dir: &str, target: &str) -> Vec<PathBuf> {
+    let before = files_in(target, "backups");
+    let peer = solo(dir, &["--backup-to", target]);
+    await_archive(&peer);
+    peer.server.kill();
+    files_in(target, "backups").into_iter().filter(|it| !before.contains(it)).collect()
+}
+
+fn assert_is_rejected(dir: &str, target: &str) {
+    let manifests = files_in(target, "backups");
+    let peer = solo(dir, &["--backup-to", target]);
+    assert!(ends(3, &["backup", "create", target, "--url", &peer.server.admin]).contains("did not write"));
+    within(|| peer.command(&["status"]).contains("did not write").then_some(()));
+    assert_eq!(files_in(target, "backups"), manifests);
+}
+
+#[test]
+#[ignore = "takes ten seconds or more; .ci/run includes it"]
+fn a_damaged_manifest_does_not_let_a_copy_of_the_cell_take_over_the_target() {
+    let ground = Ground::new();
+    let [dir, copy, target] = cell_and_copy(&ground);
+    archive_once(&dir, &target).iter().for_each(|manifest| fs::write(manifest, "junk").unwrap());
+    assert_is_rejected(&copy, &target);
+    archive_once(&dir, &target);
+}
+
+#[test]
+#[ignore = "takes ten seconds or more; .ci/run includes it"]
+fn two_copies_of_a_cell_that_archive_at_the_same_moment_both_stop() {
+    let ground = Ground::new();
+    let [dir, copy, target] = cell_and_copy(&ground);
+    // Each cell writes one part, and does not see that of the other.
+    let parts = [&dir, &copy].map(|dir| {
+        let parts = archive_once(dir, &target);
+        let first = (parts[0].clone(), fs::read(&parts[0]).unwrap());
+        parts.iter().for_each(|part| fs::remove_file(part).unwrap());
+        first
+    });
+    parts.iter().for_each(|(file, bytes)| fs::write(file, bytes).unwrap());
+    [dir, copy].iter().for_each(|dir| assert_is_rejected(dir, &target));
+}
+
+#[test]
+#[ignore = "takes ten seconds or more; .ci/run includes it"]
+fn a_slow_backup_of_a_copy_does_not_replace_the_backups_of_the_original() {
+    let ground = Ground::new();
+    let [dir, copy, target] = cell_and_copy(&ground);
+    let copy = solo(&copy, &[]);
+    put_noise(&copy, 16);
+    let slowly = ["backup", "create", &target, "--rate", "2MiB", "--url", &copy.server.admin];
+    let mut backup = Process(skein().args(slowly).spawn().unwrap());
+    within(|| files_in(&target, "unfinished").pop());
+    kill_process(Pid::from_child(&backup.0), Signal::STOP).unwrap();
+    archive_once(&dir, &target);
+    let manifests = files_in(&target, "backups");
+    kill_process(Pid::from_child(&backup.0), Signal::CONT).unwrap();
+    assert_eq!(within(|| backup.0.try_wait().unwrap()).code(), Some(3));
     assert_eq!(files_in(&target, "backups"), manifests);
-    // The original is not affected.
-    await_archive(&solo(&dir, &["--backup-to", &target]));
+    archive_once(&dir, &target);
 }
 
 #[test]

@@ -236,15 +236,16 @@ impl Sequencer {
             }
             _ => {}
         }
-        // Ignore an attempt that belongs to a different transaction, or that another cohort
-        // prepared before its rows moved here.
+        // An intent does not show that the requested row is prepared if it belongs to a different
+        // transaction, or if it lacks that row, which another cohort may have prepared before the
+        // row moved here.
         let is_intent = |intent: &Arc<PreparedTx>| {
             intent.rows.iter().any(|((table, key), _)| row_hash(*table, key) == *about)
         };
         let foreign = self.locks.get(id).is_some_and(|intent| !is_intent(intent));
-        let ignored = (other || foreign) && matches!(question, TxRequest::Prepared { .. });
+        let is_unprepared = (other || foreign) && matches!(question, TxRequest::Prepared { .. });
         let meant = matches!(question, TxRequest::Decide { owner: Some(_) }).then_some(fingerprint);
-        let decision = match self.consider(id, meant, ignored, question, given_up, observed) {
+        let decision = match self.consider(id, meant, is_unprepared, question, given_up, observed) {
             Ok(decision) => decision,
             Err(verdict) => return verdict,
         };
@@ -257,7 +258,11 @@ impl Sequencer {
             // ignored, because this intent still existed.
             TxDecision::Forget(time) => self.end_with(id, fingerprint, Outcome::Committed(time)),
             TxDecision::GiveUp(attempt) => {
-                self.unlock(id);
+                let removed = self.unlock(id);
+                debug_assert!(
+                    removed.is_none_or(|it| it.attempt.number <= attempt && it.committed.is_none()),
+                    "abandoning attempt {attempt} of {id} removed a later or committed attempt"
+                );
                 let step = Step::GivenUp { id: id.clone(), fingerprint, attempt };
                 let sequence = self.step(id, fingerprint, ProposedState::GivenUp(attempt), &step);
                 Verdict::TxState { standing: TxState::GivenUp(attempt), sequence }
@@ -300,18 +305,24 @@ impl Sequencer {
     }
 
     /// Decides how to handle a request. Returns a verdict directly if there is nothing to decide.
+    ///
+    /// `is_unprepared` hides the intent's prepare timestamp from [`rule`]. The rule must always see
+    /// the attempt number, or a delayed request about an earlier attempt could remove the intent.
     fn consider(
         &self,
         id: &TxId,
         fingerprint: Option<u64>,
-        ignores_intent: bool,
+        is_unprepared: bool,
         question: &TxRequest,
         given_up: u32,
         observed: &Observed,
     ) -> Result<TxDecision, Verdict> {
         let proposed = self.transactions.get(id);
-        let intent = self.locks.get(id).filter(|_| !ignores_intent);
+        let intent = self.locks.get(id);
         let mut known = intent.map(|intent| intent.known()).unwrap_or_default();
+        if is_unprepared && let Some(attempt) = &mut known.attempt {
+            attempt.prepared = None;
+        }
         let mut reused = intent.is_some_and(|intent| fingerprint.is_some_and(|it| it != intent.fingerprint));
         known.given_up = given_up;
         match proposed.map(|tx| (&tx.fate, tx.fingerprint)) {

@@ -180,6 +180,29 @@ fn what_another_cohort_was_to_prepare_is_not_prepared_by_the_one_to_which_its_ro
 }
 
 #[test]
+fn no_delayed_request_about_an_earlier_attempt_changes_a_later_one() {
+    let prepared = |division| TxRequest::Prepared { attempt: 1, prevent: true, division };
+    let staged = TxRequest::Staged { attempt: 1, prevent: true };
+    let questions = [prepared(0), prepared(7), staged, TxRequest::Settle { attempt: 1, commit: None }];
+    // The second attempt is only staged, staged and prepared, or only prepared.
+    for (stage, ops) in [(Some(9), vec![]), (Some(9), vec![update("a")]), (None, vec![update("a")])] {
+        for question in &questions {
+            // The request may be about another row, or another transaction with the same ID.
+            for (row, fingerprint) in [("a", 0), ("b", 0), ("a", 7)] {
+                let mut b = Bench::new();
+                b.begin(1, 2, stage, ops.clone());
+                let before = b.sequencer.locks.get(&id(1)).cloned().unwrap();
+                let (question, about) = (question.clone(), hash_of(update(row)));
+                let asked = TxQuery { id: id(1), fingerprint, question, outcome: Outcome::Aborted, about };
+                b.sequencer.ask(|_| (), &asked, 0, &seen(0));
+                assert_eq!(b.sequencer.locks.get(&id(1)), Some(&before), "{asked:?}");
+                assert_matches!(&b.take().steps[..], [Step::Intent(_)], "{asked:?}");
+            }
+        }
+    }
+}
+
+#[test]
 fn an_attempt_that_was_refused_for_good_locks_nothing_however_late_it_comes() {
     let mut b = Bench::new();
     assert_eq!(

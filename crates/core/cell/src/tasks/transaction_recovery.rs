@@ -14,7 +14,7 @@ use crate::peer::routing::routes::{Place, Routes};
 use crate::peer::state::PeerState;
 use crate::rules::api::TxStatus;
 use crate::rules::wire::{RowRequest, RowResponse};
-use crate::tasks::transactions::{Settle, place_of, settle_all};
+use crate::tasks::transactions::{Forget, Settle, place_of, settle_all};
 use futures_util::FutureExt;
 use futures_util::future::join_all;
 use skein_cohort::coordinator::{Conclusion, conclude};
@@ -125,7 +125,7 @@ impl PeerState {
         let deadline = Instant::now() + WITHIN;
         let case = PendingTx { id: &intent.id, fingerprint: intent.fingerprint, attempt: number, anchor };
         if let Some(time) = intent.committed {
-            return case.settle(self, routes, time, &intent.participants, true, deadline).await;
+            return case.settle(self, routes, time, &intent.participants, Forget::AtOnce, deadline).await;
         }
         metrics::counter!("skein_transactions_recovered_total").increment(1);
         let doublings = number.saturating_sub(1).min(PREVENT_DOUBLINGS_MAX);
@@ -181,8 +181,9 @@ impl PeerState {
         let anchor = place_of(self, &routes, id.anchor())?;
         let case = PendingTx { id, fingerprint: 0, attempt: 1, anchor };
         // Use `Prepared`, the only query about an attempt that does not require the transaction's
-        // contents.
-        let question = TxRequest::Prepared { attempt: 1, prevent: false, division: 0 };
+        // contents. No attempt has this number, so the anchor confirms its leadership unless it has
+        // an outcome.
+        let question = TxRequest::Prepared { attempt: u32::MAX, prevent: false, division: 0 };
         match case.ask(self, &case.anchor, id.anchor(), question, deadline).await? {
             TxState::Decided(Outcome::Committed(time)) => Ok(Some(TxStatus::Committed(time))),
             TxState::Decided(Outcome::Refused(_) | Outcome::Aborted) => self.aborted(id).map(Some),
@@ -312,7 +313,7 @@ impl PendingTx<'_> {
         match found {
             AnchorRecord::Committed(time) => {
                 probe::reached(Probe::FoundCommitted);
-                self.settle(peer, routes, time, participants, false, deadline).await;
+                self.settle(peer, routes, time, participants, Forget::No, deadline).await;
             }
             AnchorRecord::Nothing => {
                 probe::reached(Probe::FoundNothing);
@@ -336,14 +337,15 @@ impl PendingTx<'_> {
         routes: &Routes,
         time: TxClock,
         participants: &[u32],
-        at_once: bool,
+        forget: Forget,
         deadline: Instant,
     ) -> bool {
         let places = participants.iter().map(|hash| Ok((place_of(peer, routes, *hash)?, *hash)));
-        let Ok(mut others) = places.collect::<Result<Vec<(Place, u32)>, RequestError>>() else {
+        // Also notify the participants that seem to be in the anchor's cohort, because the routes
+        // may be out of date.
+        let Ok(others) = places.collect::<Result<Vec<(Place, u32)>, RequestError>>() else {
             return false;
         };
-        others.retain(|(place, _)| place.group != self.anchor.group);
         let settle = Settle {
             id: self.id.clone(),
             fingerprint: self.fingerprint,
@@ -351,7 +353,7 @@ impl PendingTx<'_> {
             time,
             anchor: self.anchor.clone(),
             others,
-            at_once,
+            forget,
         };
         settle_all(peer, &settle, deadline).await
     }

@@ -464,7 +464,7 @@ impl Plan {
             time,
             anchor: anchor.place.clone(),
             others: others.map(|participant| (participant.place.clone(), participant.about)).collect(),
-            at_once: false,
+            forget: Forget::WithNextEntry,
         }
     }
 }
@@ -494,10 +494,19 @@ pub(crate) struct Settle {
     pub(crate) attempt: u32,
     pub(crate) time: TxClock,
     pub(crate) anchor: Place,
-    /// The participants other than the anchor, each with the hash of one of its rows.
+    /// The participants to notify after the anchor, each with the hash of one of its rows.
     pub(crate) others: Vec<(Place, u32)>,
-    /// Whether the anchor should promptly record that all participants know the outcome.
-    pub(crate) at_once: bool,
+    pub(crate) forget: Forget,
+}
+
+/// When the anchor may forget a transaction's participants, once all have responded.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Forget {
+    /// Not on this sender's word. It does not know which attempt committed, and a participant
+    /// ignores the commit of another attempt.
+    No,
+    WithNextEntry,
+    AtOnce,
 }
 
 /// Records the commit at the anchor, notifies all participants, and then lets the anchor forget
@@ -528,7 +537,10 @@ pub(crate) async fn settle_all(peer: &PeerState, settle: &Settle, deadline: Inst
         return false;
     }
     pass(peer, Step::Informed).await;
-    let request = RowRequest::Settled { id: settle.id.clone(), at_once: settle.at_once };
+    if settle.forget == Forget::No {
+        return true;
+    }
+    let request = RowRequest::Settled { id: settle.id.clone(), at_once: settle.forget == Forget::AtOnce };
     router.ask(&settle.anchor, request, None, deadline, None).await.is_ok()
 }
 

@@ -109,19 +109,12 @@ impl Cohort {
     /// Handles a request about a multi-cohort transaction, or ends the transaction. Returns when
     /// the result is durable. See [`crate::rules::two_phase`].
     pub async fn ask(&self, asked: TxQuery, deadline: Instant) -> Result<TxState, RequestError> {
-        let TxQuery { id, fingerprint, question, about, .. } = &asked;
+        let TxQuery { id, about, .. } = &asked;
         loop {
             let (leadership, rows, observed) = self.observe_of(|owned| owned.has(*about))?;
-            // Compare fingerprints only for some request types, because senders other than the
-            // coordinator may know only the transaction's ID.
-            let of_its_own =
-                matches!(question, TxRequest::Staged { .. } | TxRequest::Decide { owner: Some(_) });
-            let meant = of_its_own.then_some(*fingerprint);
-            let recorded = match self.record_of(&rows, id, meant) {
-                // The outcome belongs to a different transaction with this ID, so the requested
-                // transaction will never have an outcome.
-                Err(RequestError::IdReused { .. }) if let TxRequest::Staged { attempt, .. } = question => {
-                    return Ok(TxState::GivenUp(*attempt));
+            let recorded = match self.record_of(&rows, id, asked.known_fingerprint()) {
+                Err(RequestError::IdReused { .. }) if let Some(state) = asked.state_if_id_reused() => {
+                    return Ok(state);
                 }
                 recorded => recorded?,
             };

@@ -252,7 +252,14 @@ impl<E: Clone + PartialEq> Coordinator<E> {
     }
 
     /// Takes over after another coordinator's attempt was abandoned.
+    ///
+    /// A coordinator that has asked the anchor to record an outcome only asks again. It must not
+    /// begin another attempt, which a delayed copy of its request could end after the commit.
     pub fn take_over(&mut self, given_up: u32) -> NextStep<E> {
+        if let Phase::Deciding { .. } = self.phase {
+            self.attempt = given_up.saturating_add(1);
+            return NextStep::Send(vec![Send::Decide { to: self.anchor }]);
+        }
         self.go_on(given_up)
     }
 

@@ -163,6 +163,29 @@ pub struct Stage {
     pub participants: Vec<u32>,
 }
 
+impl TxQuery {
+    /// The fingerprint that an outcome must have to be this transaction's. `None` if the sender
+    /// knows only the ID.
+    pub(crate) fn known_fingerprint(&self) -> Option<u64> {
+        match self.question {
+            TxRequest::Decide { owner: None } => None,
+            TxRequest::Prepared { .. } if self.fingerprint == 0 => None,
+            _ => Some(self.fingerprint),
+        }
+    }
+
+    /// The response if another transaction with this ID has an outcome, so that this one can never
+    /// commit. `None` if the request must fail instead.
+    pub(crate) fn state_if_id_reused(&self) -> Option<TxState> {
+        match self.question {
+            TxRequest::Staged { attempt, .. }
+            | TxRequest::Prepared { attempt, .. }
+            | TxRequest::Settle { attempt, .. } => Some(TxState::GivenUp(attempt)),
+            TxRequest::Begin { .. } | TxRequest::Decide { .. } => None,
+        }
+    }
+}
+
 impl Begin {
     /// Returns the corresponding transaction request.
     pub fn question(&self) -> TxRequest {

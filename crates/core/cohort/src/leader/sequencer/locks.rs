@@ -223,6 +223,10 @@ impl Sequencer {
         if !self.ownership.owned.has(*about) {
             return Verdict::Moved;
         }
+        if let Some(standing) = asked.state_if_id_reused().filter(|_| self.has_other_outcome(asked)) {
+            let sequence = self.transactions.get(id).map_or(0, |tx| tx.sequence);
+            return Verdict::TxState { standing, sequence };
+        }
         let other = self.locks.get(id).is_some_and(|intent| intent.fingerprint != fingerprint);
         match question {
             // A different transaction is staged under this ID, so the requested transaction can
@@ -270,6 +274,18 @@ impl Sequencer {
             TxDecision::Record => self.end_with(id, fingerprint, outcome.clone()),
             decision => self.answer(id, decision),
         }
+    }
+
+    /// Whether a different transaction with the same ID has an outcome that the store may not have
+    /// shown to the request yet.
+    fn has_other_outcome(&self, asked: &TxQuery) -> bool {
+        let proposed = self.transactions.get(&asked.id).and_then(|tx| match &tx.fate {
+            ProposedState::Decided(outcome) if *outcome != Outcome::Aborted => Some(tx.fingerprint),
+            _ => None,
+        });
+        let committed = self.locks.get(&asked.id).filter(|it| it.committed.is_some());
+        let found = proposed.or(committed.map(|it| it.fingerprint));
+        found.zip(asked.known_fingerprint()).is_some_and(|(found, known)| found != known)
     }
 
     /// Removes the transaction's intent and records an outcome without writes.

@@ -204,18 +204,22 @@ impl Sequencer {
         }
     }
 
-    /// Counts the imported records of failed transactions that still have an intent in this cohort.
+    /// Counts the imported records whose transaction ID still has an intent in this cohort.
     /// Importing such a record now could lose the outcome: the record would be ignored because of
-    /// the intent, which may later be removed without leaving a record of its own. Committed
-    /// transactions are not counted, because a commit writes its own record.
+    /// the intent, which may later be removed without leaving a record of its own. The record of a
+    /// commit is not counted if the intent is the same transaction's, because that intent writes
+    /// its own record.
     fn held_against(&self, records: &[(TxId, TxRecord)]) -> usize {
-        let wrote = |record: &TxRecord| matches!(record.outcome, TxOutcome::Committed(_));
+        let will_commit = |id: &TxId, record: &TxRecord| {
+            matches!(record.outcome, TxOutcome::Committed(_))
+                && self.locks.get(id).is_some_and(|intent| intent.fingerprint == record.fingerprint)
+        };
         // An intent that the current entry removes still exists until the entry is applied.
         let is_held = |id: &TxId| {
             let proposed = self.transactions.get(id);
             self.locks.get(id).is_some() || proposed.is_some_and(|it| it.sequence == self.sequence)
         };
-        records.iter().filter(|(id, record)| !wrote(record) && is_held(id)).count()
+        records.iter().filter(|(id, record)| !will_commit(id, record) && is_held(id)).count()
     }
 
     /// The number of transactions with an intent that touches the slice.

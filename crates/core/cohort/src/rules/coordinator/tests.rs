@@ -558,3 +558,15 @@ fn participants_that_forget_what_they_committed_neither_write_it_again_nor_keep_
     }
     explored(&[site(true, true), site(true, false)], 2, Faults { forgotten: 1, ..NO_FAULTS }, 8);
 }
+
+#[test]
+fn a_coordinator_begins_no_attempt_after_it_has_asked_to_record_an_outcome() {
+    let (mut core, _) = Core::new(vec![site(true, true), site(true, false)]);
+    let refused = SiteReply::TxState(TxState::Refused(Refusal::Collision { op: 0 }));
+    let decide = NextStep::Send(vec![Send::Decide { to: 0 }]);
+    assert_eq!(core.receive(1, SiteReply::RowsLocked), NextStep::Wait);
+    assert_eq!(core.receive(0, refused), decide);
+    // Another coordinator has staged an attempt, which is then abandoned.
+    assert_eq!(core.receive(0, SiteReply::TxState(TxState::Busy)), NextStep::Follow);
+    assert_eq!(core.take_over(1), decide);
+}

@@ -203,6 +203,23 @@ fn no_delayed_request_about_an_earlier_attempt_changes_a_later_one() {
 }
 
 #[test]
+fn the_commit_of_another_transaction_with_the_same_id_is_not_taken_for_this_one() {
+    let questions = [
+        TxRequest::Staged { attempt: 1, prevent: false },
+        TxRequest::Prepared { attempt: 1, prevent: false, division: 0 },
+        TxRequest::Settle { attempt: 1, commit: None },
+    ];
+    for question in questions {
+        let mut b = Bench::new();
+        let (tx, rows) = (tx(1, vec![update("a")]), seen(1));
+        let issue = |sequence, after| locked(&b.clock).issue(sequence, WALL, after);
+        b.sequencer.write(issue, &tx, true, 5, &rows);
+        assert_eq!(standing(b.ask(1, 7, question.clone())), TxState::GivenUp(1), "{question:?}");
+        assert_matches!(standing(b.ask(1, 5, question)), TxState::Decided(Outcome::Committed(_)));
+    }
+}
+
+#[test]
 fn an_attempt_that_was_refused_for_good_locks_nothing_however_late_it_comes() {
     let mut b = Bench::new();
     assert_eq!(

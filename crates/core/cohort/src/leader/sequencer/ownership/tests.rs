@@ -208,6 +208,12 @@ fn what_came_to_nothing_elsewhere_is_not_noted_before_it_has_ended_here() {
         OwnershipCommand::Step { step, records: vec![(id.clone(), record)] }
     };
     assert_eq!(bench.change(told(TxOutcome::Aborted)), Verdict::TransactionsPending { held: 1 });
+    // The intent would not record the commit of a different transaction with its ID either.
+    let outcome = TxOutcome::Committed(TxClock(5));
+    let records = vec![(id.clone(), TxRecord { outcome, fingerprint: 7, decided_at: TxClock(5) })];
+    let step = OwnershipStep::ImportChanges { epoch: 2, items: Bytes::new() };
+    let verdict = bench.change(OwnershipCommand::Step { step, records });
+    assert_eq!(verdict, Verdict::TransactionsPending { held: 1 });
     let question = TxRequest::Settle { attempt: 1, commit: None };
     let about = row_hash(TableId(1), &key_in(half(0)));
     let asked = TxQuery { id: id.clone(), fingerprint: 0, question, outcome: Outcome::Aborted, about };

@@ -179,12 +179,8 @@ impl PeerState {
     ) -> Result<Option<TxStatus>, RequestError> {
         let routes = self.router.routes(deadline).await?;
         let anchor = place_of(self, &routes, id.anchor())?;
-        let case = PendingTx { id, fingerprint: 0, attempt: 1, anchor };
-        // Use `Prepared`, the only query about an attempt that does not require the transaction's
-        // contents. No attempt has this number, so the anchor confirms its leadership unless it has
-        // an outcome.
-        let question = TxRequest::Prepared { attempt: u32::MAX, prevent: false, division: 0 };
-        match case.ask(self, &case.anchor, id.anchor(), question, deadline).await? {
+        let case = PendingTx { id, fingerprint: 0, attempt: 0, anchor };
+        match case.ask(self, &case.anchor, id.anchor(), TxRequest::OUTCOME, deadline).await? {
             TxState::Decided(Outcome::Committed(time)) => Ok(Some(TxStatus::Committed(time))),
             TxState::Decided(Outcome::Refused(_) | Outcome::Aborted) => self.aborted(id).map(Some),
             // Fails if the record may have been removed.

@@ -68,7 +68,7 @@ struct Plan {
     unreserved: Mutex<Vec<Unreserved>>,
 }
 
-type Answer = (usize, SiteReply<RequestError>, bool);
+type Answer = (usize, SiteReply<RequestError>);
 
 /// Adds unique index key reservations to a transaction, subject to a deadline.
 pub(crate) type Reserver = Box<
@@ -174,10 +174,9 @@ impl Plan {
     }
 
     fn ask(&self, to: usize, question: TxRequest, outcome: Outcome) -> RowRequest {
-        let about = match question {
-            TxRequest::Staged { .. } | TxRequest::Decide { .. } => self.id.anchor(),
-            _ => self.participants[to].about,
-        };
+        // Address the anchor by the ID. Its rows may have moved to another cohort, whose response
+        // would say nothing about the anchor's record.
+        let about = if to == self.anchor { self.id.anchor() } else { self.participants[to].about };
         RowRequest::TxQuery { id: self.id.clone(), fingerprint: self.fingerprint, question, outcome, about }
     }
 
@@ -209,7 +208,6 @@ impl Plan {
         Box::pin(async move {
             let answer =
                 peer.router.ask(&plan.participants[to].place, request, Some(&plan.id), deadline, None);
-            let mut reused = false;
             let reply = match answer.await {
                 Ok(RowResponse::TxState(state)) => SiteReply::TxState(plan.renumbered(to, state)),
                 Ok(other) => SiteReply::Failed(unexpected(&other)),
@@ -228,12 +226,10 @@ impl Plan {
                     }
                     Err(error) => SiteReply::Failed(error),
                 },
-                Err(error) => {
-                    reused = matches!(error, RequestError::IdReused { .. });
-                    SiteReply::Failed(error)
-                }
+                Err(RequestError::IdReused { .. }) if to == plan.anchor => SiteReply::IdReused,
+                Err(error) => SiteReply::Failed(error),
             };
-            (to, reply, reused)
+            (to, reply)
         })
     }
 }
@@ -328,15 +324,10 @@ async fn coordinate(
             }
             NextStep::End(end) => break end,
         }
-        let Some((to, reply, reused)) = under_way.next().await else {
+        let Some((to, reply)) = under_way.next().await else {
             let why = "no participant was contacted".to_owned();
             break End::Unknown(RequestError::Unknown { id: plan.id.clone(), why });
         };
-        if reused && to == plan.anchor {
-            drop(under_way);
-            give_up_later(peer, &plan, core.attempt());
-            return Err(RequestError::IdReused { id: plan.id.clone() });
-        }
         next = core.receive(to, reply);
         if next == NextStep::Wait {
             pass(peer, Step::PartlyAnswered).await;
@@ -353,12 +344,12 @@ async fn call_off(peer: &Arc<PeerState>, plan: &Arc<Plan>, attempt: u32, until: 
     let request = plan.ask(plan.anchor, TxRequest::Settle { attempt, commit: None }, Outcome::Aborted);
     match peer.router.ask(&plan.participants[plan.anchor].place, request, None, until, None).await {
         Ok(RowResponse::TxState(TxState::Decided(outcome))) => Some(outcome),
-        Ok(_) => {
+        Ok(RowResponse::TxState(TxState::GivenUp(_))) => {
             give_up_later(peer, plan, attempt);
             None
         }
         // The attempt may still be staged, in which case the next attempt resumes from that state.
-        Err(_) => None,
+        _ => None,
     }
 }
 
@@ -445,8 +436,18 @@ async fn finish(
                 error => error,
             })
         }
+        End::IdReused => {
+            // Recovery releases the locks of any later attempt.
+            let (peer_then, plan_then) = (peer.clone(), plan.clone());
+            tokio::spawn(async move {
+                if prevent_first_attempt(&peer_then, &plan_then, Instant::now() + SETTLE_WITHIN).await {
+                    give_up_later(&peer_then, &plan_then, 1);
+                }
+            });
+            Err(RequestError::IdReused { id: plan.id.clone() })
+        }
         End::Unknown(error) => Err(match error {
-            error @ (RequestError::Unknown { .. } | RequestError::IdReused { .. }) => error,
+            error @ RequestError::Unknown { .. } => error,
             error => RequestError::Unknown { id: plan.id.clone(), why: error.to_string() },
         }),
     }
@@ -469,7 +470,8 @@ impl Plan {
     }
 }
 
-/// Releases an abandoned attempt's locks in the background. The anchor has already been notified.
+/// Releases an abandoned attempt's locks in the background. The anchor must have confirmed that
+/// the attempt can never commit.
 fn give_up_later(peer: &Arc<PeerState>, plan: &Arc<Plan>, attempt: u32) {
     let (peer, plan) = (peer.clone(), plan.clone());
     tokio::spawn(async move {

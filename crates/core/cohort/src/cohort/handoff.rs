@@ -383,7 +383,9 @@ impl Cohort {
                     Err(self.failure().unwrap_or(RequestError::NotLeader { leader: leader() }))
                 }
                 Ok(Ok(Reply::Failed(error))) => Err(error),
-                Ok(Ok(Reply::Done(_) | Reply::Stands(_)) | Err(_)) => Err(RequestError::Closing),
+                Ok(Ok(Reply::Done(_) | Reply::Stands(_) | Reply::IdReused) | Err(_)) => {
+                    Err(RequestError::Closing)
+                }
                 Err(_) => Err(self.failure().unwrap_or(RequestError::TimedOut { waited: started.elapsed() })),
             };
         }

@@ -93,15 +93,8 @@ impl Cohort {
                 continue;
             }
             let command = Command::Begin { begin: begin.clone(), given_up, observed };
-            match self.put(&leadership, command, until, deadline, id).await? {
-                // The rejection was not written to the log, so confirm leadership to prove that the
-                // decision was based on the latest row versions.
-                Some(standing @ TxState::Refused(_)) => {
-                    self.confirm(&leadership, deadline).await?;
-                    return Ok(standing);
-                }
-                Some(standing) => return Ok(standing),
-                None => continue,
+            if let Some(state) = self.put(&leadership, command, until, deadline, id).await? {
+                return Ok(state);
             }
         }
     }
@@ -113,7 +106,9 @@ impl Cohort {
         loop {
             let (leadership, rows, observed) = self.observe_of(|owned| owned.has(*about))?;
             let recorded = match self.record_of(&rows, id, asked.known_fingerprint()) {
-                Err(RequestError::IdReused { .. }) if let Some(state) = asked.state_if_id_reused() => {
+                Err(RequestError::IdReused { .. })
+                    if let Some(state) = asked.question.state_if_id_reused() =>
+                {
                     return Ok(state);
                 }
                 recorded => recorded?,
@@ -126,15 +121,8 @@ impl Cohort {
                 Recorded::GivenUp(given_up) => given_up,
             };
             let command = Command::Ask { asked: asked.clone(), given_up, observed };
-            match self.put(&leadership, command, deadline, deadline, id).await? {
-                // Confirm leadership first, because a deposed leader may not know the transaction's
-                // latest state.
-                Some(standing @ (TxState::Nothing { .. } | TxState::Busy)) => {
-                    self.confirm(&leadership, deadline).await?;
-                    return Ok(standing);
-                }
-                Some(standing) => return Ok(standing),
-                None => continue,
+            if let Some(state) = self.put(&leadership, command, deadline, deadline, id).await? {
+                return Ok(state);
             }
         }
     }
@@ -296,6 +284,19 @@ impl Cohort {
         Ok(recorded(id, record, fingerprint)?.map_or(Recorded::GivenUp(0), Recorded::Outcome))
     }
 
+    /// The error for a request whose ID the sequencer found in use. Confirms leadership first. The
+    /// other transaction may have been abandoned under a later leader, which may then have executed
+    /// an earlier copy of this request.
+    pub(super) async fn id_reused(
+        &self,
+        leadership: &Leadership,
+        id: &TxId,
+        deadline: Instant,
+    ) -> RequestError {
+        let confirmed = self.confirm(leadership, deadline).await;
+        confirmed.err().unwrap_or_else(|| RequestError::IdReused { id: id.clone() })
+    }
+
     /// Submits a command to the sequencer; `None` if the lookup must be repeated.
     async fn put(
         &self,
@@ -307,7 +308,9 @@ impl Cohort {
     ) -> Result<Option<TxState>, RequestError> {
         let submitted = self.submit(leadership, command, until)?;
         match self.answer(submitted, deadline, id).await? {
-            Reply::Stands(standing) => Ok(Some(standing)),
+            Reply::Stands(state) if state.is_permanent() => Ok(Some(state)),
+            Reply::Stands(state) => self.confirm(leadership, deadline).await.map(|()| Some(state)),
+            Reply::IdReused => Err(self.id_reused(leadership, id, deadline).await),
             Reply::Done(outcome) => Ok(Some(TxState::Decided(outcome))),
             Reply::Reread => Ok(None),
             Reply::Failed(error) => Err(error),

@@ -76,6 +76,7 @@ impl Cohort {
                 // The lookup is stale. Repeat it as a retry, because a duplicate request may have
                 // completed in the meantime.
                 Reply::Reread => again = true,
+                Reply::IdReused => return Err(self.id_reused(&leadership, &tx.id, deadline).await),
                 Reply::Stands(_) | Reply::OwnershipChanged => return Err(RequestError::Closing),
                 // The request timed out while waiting for row locks.
                 Reply::Failed(RequestError::RowsLocked) => {

@@ -140,7 +140,10 @@ pub enum Verdict {
     /// The transaction must reserve these index keys first. Nothing was done.
     Unreserved(Vec<Unreserved>),
     /// The ID belongs to a transaction with different operations.
-    IdReused,
+    IdReused {
+        /// The entry that contains the other transaction, which must be applied first.
+        sequence: u64,
+    },
     /// An undecided multi-cohort transaction has locked some of the rows. Submit the request again
     /// after that transaction ends.
     Blocked,
@@ -343,7 +346,8 @@ impl Sequencer {
         }
         if let Some(held_intent) = self.locks.get(&tx.id) {
             let reused = tx.id_from_client && held_intent.fingerprint != fingerprint;
-            return if reused { Verdict::IdReused } else { Verdict::Undecided };
+            let sequence = self.last_entry_about(&tx.id);
+            return if reused { Verdict::IdReused { sequence } } else { Verdict::Undecided };
         }
         if self.is_blocked(tx) {
             return Verdict::Blocked;
@@ -483,7 +487,7 @@ impl Sequencer {
         let known = self.transactions.get(id)?;
         let ProposedState::Decided(outcome) = &known.fate else { return None };
         if same_content && *outcome != Outcome::Aborted && known.fingerprint != fingerprint {
-            return Some(Verdict::IdReused);
+            return Some(Verdict::IdReused { sequence: known.sequence });
         }
         Some(Verdict::Decided { outcome: outcome.clone(), sequence: known.sequence })
     }

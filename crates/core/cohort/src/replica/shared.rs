@@ -66,6 +66,8 @@ pub(crate) enum Reply {
     Done(Outcome),
     /// The durable state of a multi-cohort transaction.
     Stands(TxState),
+    /// A different transaction with the same ID is durable.
+    IdReused,
     /// The ownership change is durable.
     OwnershipChanged,
     /// The lookup was too old. Repeat it and submit the request again.

@@ -78,6 +78,8 @@ pub enum SiteReply<E> {
     RowsLocked,
     /// The rows belong to another cohort, or are moving there. This request had no effect.
     Moved,
+    /// The anchor reports that a different transaction is using the ID.
+    IdReused,
     /// No response. The request may have been carried out.
     Failed(E),
 }
@@ -117,6 +119,9 @@ pub enum End<E> {
     Decided(Outcome),
     /// The anchor has recorded that the transaction is aborted, because of this error.
     Failed(E),
+    /// A different transaction is using the ID, so this one did not commit. The anchor has recorded
+    /// nothing, and a retry may yet stage the current attempt, so its locks must not be released.
+    IdReused,
     /// This error left the transaction's outcome unknown.
     Unknown(E),
 }
@@ -189,6 +194,7 @@ impl<E: Clone + PartialEq> Coordinator<E> {
         }
         match &self.phase {
             Phase::Over => NextStep::Wait,
+            _ if reply == SiteReply::IdReused => self.end(End::IdReused),
             Phase::Parallel => {
                 if let Some(slot) = self.replies.get_mut(to) {
                     *slot = Some(reply);
@@ -203,7 +209,7 @@ impl<E: Clone + PartialEq> Coordinator<E> {
                 SiteReply::Moved => NextStep::Replan { staged: false },
                 // An anchor never sends these replies. If no coordinator continues the transaction,
                 // transaction recovery resolves it.
-                SiteReply::RowsLocked | SiteReply::TxState(_) => NextStep::Follow,
+                SiteReply::RowsLocked | SiteReply::IdReused | SiteReply::TxState(_) => NextStep::Follow,
             },
             Phase::Releasing => {
                 if let Some(slot) = self.replies.get_mut(to) {
@@ -234,9 +240,7 @@ impl<E: Clone + PartialEq> Coordinator<E> {
                     }
                     (SiteReply::TxState(TxState::Decided(outcome)), _) => End::Decided(outcome),
                     (SiteReply::Failed(error), None) | (_, Some(error)) => End::Unknown(error),
-                    (SiteReply::TxState(_) | SiteReply::RowsLocked | SiteReply::Moved, None) => {
-                        return NextStep::Follow;
-                    }
+                    (_, None) => return NextStep::Follow,
                 };
                 self.end(end)
             }
@@ -276,7 +280,7 @@ impl<E: Clone + PartialEq> Coordinator<E> {
         let states = || {
             self.replies.iter().flatten().filter_map(|reply| match reply {
                 SiteReply::TxState(state) => Some(state),
-                SiteReply::RowsLocked | SiteReply::Moved | SiteReply::Failed(_) => None,
+                SiteReply::RowsLocked | SiteReply::Moved | SiteReply::IdReused | SiteReply::Failed(_) => None,
             })
         };
         if states().any(|state| matches!(state, TxState::Busy)) {

@@ -94,9 +94,11 @@ impl PreparedTx {
 
     /// What can be inferred about the transaction from this record alone.
     pub fn known(&self) -> TxKnowledge {
-        match self.committed {
-            Some(time) => TxKnowledge { decided: Some(Outcome::Committed(time)), ..TxKnowledge::default() },
-            None => TxKnowledge { attempt: Some(self.attempt.clone()), ..TxKnowledge::default() },
+        TxKnowledge {
+            decided: self.committed.map(Outcome::Committed),
+            given_up: 0,
+            attempt: self.committed.is_none().then(|| self.attempt.clone()),
+            fingerprint: self.fingerprint,
         }
     }
 }

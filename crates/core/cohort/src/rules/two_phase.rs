@@ -41,6 +41,12 @@
 //! rows prepared under one division do not count as prepared under another. The staged record
 //! specifies which division to use when querying the participants.
 //!
+//! **A client may use one ID for two different transactions.** They have different fingerprints,
+//! but share the attempt numbers, so at most one of them can stage a given attempt.
+//!
+//! **A deposed leader may respond from an old state.** A response therefore either states a
+//! permanent fact, or [requires the leader to confirm its leadership](TxState::is_permanent).
+//!
 //! The rules are pure: [`rule`] takes the known state and returns a decision, which the
 //! [sequencer](crate::leader::sequencer) carries out.
 
@@ -71,6 +77,18 @@ pub struct TxKnowledge {
     pub given_up: u32,
     /// The current attempt.
     pub attempt: Option<TxAttempt>,
+    /// The [fingerprint](Begin::fingerprint) of the transaction that the outcome or the current
+    /// attempt belongs to.
+    pub fingerprint: u64,
+}
+
+impl TxKnowledge {
+    /// Whether a different transaction is using the ID. An abort applies to the ID itself, because
+    /// it can be requested without knowing the transaction.
+    fn is_about_other(&self, fingerprint: Option<u64>) -> bool {
+        let is_in_use = self.decided.as_ref().map_or(self.attempt.is_some(), |it| *it != Outcome::Aborted);
+        is_in_use && fingerprint.is_some_and(|it| it != self.fingerprint)
+    }
 }
 
 /// A request to a cohort about a transaction.
@@ -164,20 +182,25 @@ pub struct Stage {
 }
 
 impl TxQuery {
-    /// The fingerprint that an outcome must have to be this transaction's. `None` if the sender
-    /// knows only the ID.
+    /// The transaction's fingerprint. `None` if the sender knows only the ID.
     pub(crate) fn known_fingerprint(&self) -> Option<u64> {
         match self.question {
             TxRequest::Decide { owner: None } => None,
-            TxRequest::Prepared { .. } if self.fingerprint == 0 => None,
+            TxRequest::OUTCOME => None,
             _ => Some(self.fingerprint),
         }
     }
+}
+
+impl TxRequest {
+    /// Asks the anchor for the outcome of whichever transaction has the ID, and changes nothing. No
+    /// attempt has this number, so the response is the outcome or [`TxState::Nothing`].
+    pub const OUTCOME: TxRequest = TxRequest::Prepared { attempt: u32::MAX, prevent: false, division: 0 };
 
     /// The response if another transaction with this ID has an outcome, so that this one can never
     /// commit. `None` if the request must fail instead.
     pub(crate) fn state_if_id_reused(&self) -> Option<TxState> {
-        match self.question {
+        match *self {
             TxRequest::Staged { attempt, .. }
             | TxRequest::Prepared { attempt, .. }
             | TxRequest::Settle { attempt, .. } => Some(TxState::GivenUp(attempt)),
@@ -232,6 +255,19 @@ pub enum TxState {
     Busy,
 }
 
+impl TxState {
+    /// Whether the sender of a request may act on this response even if it comes from a deposed
+    /// leader. The other responses describe the current state, which only the leader knows.
+    pub fn is_permanent(&self) -> bool {
+        match self {
+            TxState::Decided(_) | TxState::GivenUp(_) | TxState::Prepared { .. } | TxState::Staged { .. } => {
+                true
+            }
+            TxState::Refused(_) | TxState::Nothing { .. } | TxState::Busy => false,
+        }
+    }
+}
+
 /// The action that a cohort takes in response to a request.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub enum TxDecision {
@@ -257,10 +293,16 @@ pub enum TxDecision {
     GiveUp(u32),
     /// Record the outcome and unlock the rows.
     Record,
+    /// Reject the request, because a different transaction is using the ID. Nothing changes.
+    IdReused,
 }
 
-/// Decides how to handle a request, based on what the cohort knows.
-pub fn rule(known: &TxKnowledge, question: &TxRequest) -> TxDecision {
+/// Decides how to handle a request, based on what the cohort knows. `fingerprint` is that of the
+/// sender's transaction; `None` if the sender knows only the ID.
+pub fn rule(known: &TxKnowledge, question: &TxRequest, fingerprint: Option<u64>) -> TxDecision {
+    if known.is_about_other(fingerprint) {
+        return rule_for_reused_id(known, question);
+    }
     if let Some(outcome) = &known.decided {
         return TxDecision::Answer(TxState::Decided(outcome.clone()));
     }
@@ -323,6 +365,28 @@ pub fn rule(known: &TxKnowledge, question: &TxRequest) -> TxDecision {
             }
             _ => TxDecision::Record,
         },
+    }
+}
+
+/// Like [`rule`], if the outcome or the current attempt belongs to a different transaction.
+fn rule_for_reused_id(known: &TxKnowledge, question: &TxRequest) -> TxDecision {
+    let (None, Some(other)) = (&known.decided, &known.attempt) else {
+        return question.state_if_id_reused().map_or(TxDecision::IdReused, TxDecision::Answer);
+    };
+    match *question {
+        TxRequest::Begin { .. } | TxRequest::Decide { .. } => TxDecision::IdReused,
+        // The other transaction has used up the numbers up to its own. A later attempt may still be
+        // staged once that transaction has been abandoned.
+        TxRequest::Staged { attempt, .. } | TxRequest::Prepared { attempt, .. }
+            if attempt <= other.number =>
+        {
+            TxDecision::Answer(TxState::GivenUp(attempt))
+        }
+        // The anchor has staged this attempt, so the other transaction's earlier one is abandoned.
+        TxRequest::Prepared { attempt, prevent: true, .. } => TxDecision::GiveUp(attempt),
+        TxRequest::Staged { .. } | TxRequest::Prepared { .. } | TxRequest::Settle { .. } => {
+            TxDecision::Answer(TxState::Nothing { given_up: known.given_up })
+        }
     }
 }
 

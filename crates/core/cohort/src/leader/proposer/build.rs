@@ -337,8 +337,8 @@ impl Proposer {
             Verdict::RereadAfter { sequence } => {
                 self.promise(sequencer, sequence, Waiter { id, answer: Reply::Reread, reply }, building);
             }
-            Verdict::IdReused => {
-                let _ = reply.send(Reply::Failed(RequestError::IdReused { id }));
+            Verdict::IdReused { sequence } => {
+                self.promise(sequencer, sequence, Waiter { id, answer: Reply::IdReused, reply }, building);
             }
         }
     }

@@ -223,33 +223,15 @@ impl Sequencer {
         if !self.ownership.owned.has(*about) {
             return Verdict::Moved;
         }
-        if let Some(standing) = asked.state_if_id_reused().filter(|_| self.has_other_outcome(asked)) {
-            let sequence = self.transactions.get(id).map_or(0, |tx| tx.sequence);
-            return Verdict::TxState { standing, sequence };
-        }
-        let other = self.locks.get(id).is_some_and(|intent| intent.fingerprint != fingerprint);
-        match question {
-            // A different transaction is staged under this ID, so the requested transaction can
-            // never be staged.
-            TxRequest::Staged { attempt, .. } if other => {
-                let sequence = self.transactions.get(id).map_or(0, |tx| tx.sequence);
-                return Verdict::TxState { standing: TxState::GivenUp(*attempt), sequence };
-            }
-            TxRequest::Settle { .. } if other => {
-                return Verdict::TxState { standing: TxState::Nothing { given_up }, sequence: 0 };
-            }
-            _ => {}
-        }
-        // An intent does not show that the requested row is prepared if it belongs to a different
-        // transaction, or if it lacks that row, which another cohort may have prepared before the
-        // row moved here.
-        let is_intent = |intent: &Arc<PreparedTx>| {
+        // An intent does not show that the requested row is prepared if it lacks that row, which
+        // another cohort may have prepared before the row moved here.
+        let has_row = |intent: &Arc<PreparedTx>| {
             intent.rows.iter().any(|((table, key), _)| row_hash(*table, key) == *about)
         };
-        let foreign = self.locks.get(id).is_some_and(|intent| !is_intent(intent));
-        let is_unprepared = (other || foreign) && matches!(question, TxRequest::Prepared { .. });
-        let meant = matches!(question, TxRequest::Decide { owner: Some(_) }).then_some(fingerprint);
-        let decision = match self.consider(id, meant, is_unprepared, question, given_up, observed) {
+        let is_unprepared =
+            matches!(question, TxRequest::Prepared { .. }) && !self.locks.get(id).is_some_and(has_row);
+        let known = asked.known_fingerprint();
+        let decision = match self.consider(id, known, is_unprepared, question, given_up, observed) {
             Ok(decision) => decision,
             Err(verdict) => return verdict,
         };
@@ -274,18 +256,6 @@ impl Sequencer {
             TxDecision::Record => self.end_with(id, fingerprint, outcome.clone()),
             decision => self.answer(id, decision),
         }
-    }
-
-    /// Whether a different transaction with the same ID has an outcome that the store may not have
-    /// shown to the request yet.
-    fn has_other_outcome(&self, asked: &TxQuery) -> bool {
-        let proposed = self.transactions.get(&asked.id).and_then(|tx| match &tx.fate {
-            ProposedState::Decided(outcome) if *outcome != Outcome::Aborted => Some(tx.fingerprint),
-            _ => None,
-        });
-        let committed = self.locks.get(&asked.id).filter(|it| it.committed.is_some());
-        let found = proposed.or(committed.map(|it| it.fingerprint));
-        found.zip(asked.known_fingerprint()).is_some_and(|(found, known)| found != known)
     }
 
     /// Removes the transaction's intent and records an outcome without writes.
@@ -333,35 +303,29 @@ impl Sequencer {
         given_up: u32,
         observed: &Observed,
     ) -> Result<TxDecision, Verdict> {
-        let proposed = self.transactions.get(id);
-        let intent = self.locks.get(id);
-        let mut known = intent.map(|intent| intent.known()).unwrap_or_default();
+        let mut known = self.locks.get(id).map(|intent| intent.known()).unwrap_or_default();
         if is_unprepared && let Some(attempt) = &mut known.attempt {
             attempt.prepared = None;
         }
-        let mut reused = intent.is_some_and(|intent| fingerprint.is_some_and(|it| it != intent.fingerprint));
         known.given_up = given_up;
-        match proposed.map(|tx| (&tx.fate, tx.fingerprint)) {
-            Some((ProposedState::Decided(outcome), other)) => {
-                reused |= *outcome != Outcome::Aborted && fingerprint.is_some_and(|it| it != other);
-                known = TxKnowledge { decided: Some(outcome.clone()), ..TxKnowledge::default() };
+        match self.transactions.get(id).map(|tx| (&tx.fate, tx.fingerprint)) {
+            Some((ProposedState::Decided(outcome), fingerprint)) => {
+                known = TxKnowledge { decided: Some(outcome.clone()), fingerprint, ..TxKnowledge::default() };
             }
             Some((ProposedState::GivenUp(attempt), _)) => known.given_up = given_up.max(*attempt),
             Some((ProposedState::Intent, _)) | None => {}
         }
-        if reused {
-            return Err(Verdict::IdReused);
-        }
         if observed.sequence < self.forgotten && known.decided.is_none() {
             return Err(Verdict::Reread);
         }
-        Ok(rule(&known, question))
+        Ok(rule(&known, question, fingerprint))
     }
 
     /// The verdict for a decision that changes nothing.
     fn answer(&self, id: &TxId, decision: TxDecision) -> Verdict {
-        let sequence = self.transactions.get(id).map_or(0, |tx| tx.sequence);
+        let sequence = self.last_entry_about(id);
         let standing = match (decision, self.locks.get(id)) {
+            (TxDecision::IdReused, _) => return Verdict::IdReused { sequence },
             (TxDecision::Answer(standing), _) => standing,
             (_, Some(intent)) => TxState::Staged {
                 attempt: intent.attempt.number,
@@ -372,6 +336,11 @@ impl Sequencer {
             (_, None) => TxState::Nothing { given_up: 0 },
         };
         Verdict::TxState { standing, sequence }
+    }
+
+    /// The entry that last changed the transaction's state; zero if it was applied long ago.
+    pub(super) fn last_entry_about(&self, id: &TxId) -> u64 {
+        self.transactions.get(id).map_or(0, |tx| tx.sequence)
     }
 
     fn commit(&mut self, id: &TxId, time: TxClock) -> Verdict {
@@ -426,5 +395,7 @@ impl Sequencer {
     }
 }
 
+#[cfg(test)]
+mod histories;
 #[cfg(test)]
 mod tests;

@@ -88,8 +88,7 @@ impl Sequencer {
     /// Changes the ownership, if possible. `pass` must advance the clock past the timestamp that it
     /// is called with.
     pub fn change_ownership(&mut self, pass: impl FnOnce(TxClock), command: &OwnershipCommand) -> Verdict {
-        let waits = !matches!(command, OwnershipCommand::Step { .. });
-        if waits && !self.settled.is_empty() {
+        if !self.settled.is_empty() {
             // Remove the records of settled transactions now. This forces an entry, because there
             // may be no other reason to propose one.
             self.open();
@@ -206,27 +205,20 @@ impl Sequencer {
 
     /// Counts the imported records whose transaction ID still has an intent in this cohort.
     /// Importing such a record now could lose the outcome: the record would be ignored because of
-    /// the intent, which may later be removed without leaving a record of its own. The record of a
-    /// commit is not counted if the intent is the same transaction's, because that intent writes
-    /// its own record.
+    /// the intent, which may later be removed without leaving a record of its own.
     fn held_against(&self, records: &[(TxId, TxRecord)]) -> usize {
-        let will_commit = |id: &TxId, record: &TxRecord| {
-            matches!(record.outcome, TxOutcome::Committed(_))
-                && self.locks.get(id).is_some_and(|intent| intent.fingerprint == record.fingerprint)
-        };
         // An intent that the current entry removes still exists until the entry is applied.
         let is_held = |id: &TxId| {
             let proposed = self.transactions.get(id);
             self.locks.get(id).is_some() || proposed.is_some_and(|it| it.sequence == self.sequence)
         };
-        records.iter().filter(|(id, record)| !will_commit(id, record) && is_held(id)).count()
+        records.iter().filter(|(id, _)| is_held(id)).count()
     }
 
     /// The number of transactions with an intent that touches the slice.
     fn held_about(&self, slice: Slice) -> usize {
         let touches = |intent: &PreparedTx| {
-            let is_anchor = intent.attempt.staged.is_some() || intent.committed.is_some();
-            (is_anchor && slice.has(intent.id.anchor()))
+            slice.has(intent.id.anchor())
                 || intent.rows.iter().any(|((table, key), _)| concerns(slice, *table, key))
         };
         self.locks.iter().filter(|intent| touches(intent)).count()

@@ -224,7 +224,7 @@ fn a_repeated_id_gets_the_recorded_outcome_and_is_written_once() {
     assert_eq!(b.write(&tx, &Observed::default()), first);
     assert_eq!(b.take().decisions.len(), 1);
     tx.ops.push(row("b", WriteOp::Delete));
-    assert_eq!(b.write(&tx, &Observed::default()), Verdict::IdReused);
+    assert_eq!(b.write(&tx, &Observed::default()), Verdict::IdReused { sequence: 1 });
 }
 
 #[test]

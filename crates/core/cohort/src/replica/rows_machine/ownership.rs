@@ -87,9 +87,9 @@ impl OwnershipChange {
         Ok(change)
     }
 
-    /// Adds a transaction record, unless the transaction has a local intent. The intent will
-    /// resolve to the same outcome, whereas a record would make the transaction appear finished
-    /// while its rows are still locked.
+    /// Adds a transaction record, unless the transaction has a local intent, in which case the
+    /// record would make it appear finished while its rows are still locked. The sequencer delays
+    /// the import of such a record until the intent has ended.
     fn put_record(
         &mut self,
         id: &TxId,

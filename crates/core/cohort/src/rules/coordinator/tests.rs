@@ -1,9 +1,9 @@
-//! Bounded model checking of all event interleavings. Two coordinators run the same transaction,
-//! and either may stop at any point. Requests may be lost, delayed or duplicated. Rows may be
-//! locked, fail a condition or be reported as moved, whether or not they were prepared earlier.
-//! Participants may forget committed transactions. A recovery task resolves undecided attempts. The
-//! invariants are that two clients never see different outcomes, and that the transaction is
-//! applied atomically and at most once.
+//! Bounded model checking of all event interleavings. Two coordinators run the same transaction, or
+//! different transactions with the same ID, and either may stop at any point. Requests may be lost,
+//! delayed or duplicated. Rows may be locked, fail a condition or be reported as moved, whether or
+//! not they were prepared earlier. Participants may forget committed transactions. A recovery task
+//! resolves undecided attempts. The invariants are that two clients never see different outcomes,
+//! and that at most one transaction is applied, atomically and once.
 
 use super::*;
 use crate::two_phase::{TxAttempt, TxDecision, TxKnowledge, TxRequest, rule};
@@ -49,6 +49,7 @@ struct Running {
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 struct Look {
     attempt: u32,
+    fingerprint: u64,
     prevent: bool,
     answers: Vec<Option<TxState>>,
     /// The result that the anchor recorded when asked.
@@ -70,6 +71,12 @@ struct World {
     /// The outcome observed by a client: the commit timestamp, or that the transaction did not
     /// commit.
     outcome: Option<Option<TxClock>>,
+    /// Whether each coordinator runs a different transaction.
+    reuses_id: bool,
+    /// The fingerprint of the transaction that committed.
+    winner: Option<u64>,
+    /// The fingerprints of the transactions whose clients were told that the ID is in use.
+    rejected: BTreeSet<u64>,
 }
 
 fn anchor_of(sites: &[Site]) -> usize {
@@ -86,6 +93,9 @@ impl World {
             running: vec![None; coordinators],
             look: None,
             outcome: None,
+            reuses_id: false,
+            winner: None,
+            rejected: BTreeSet::new(),
             sites,
             faults,
         };
@@ -119,12 +129,35 @@ impl World {
         assert_eq!(known, end, "two ends were told: {self:#?}");
     }
 
+    fn fingerprint_of(&self, coordinator: usize) -> u64 {
+        if self.reuses_id { coordinator as u64 } else { 0 }
+    }
+
+    fn commit(&mut self, time: TxClock, fingerprint: u64) {
+        let winner = *self.winner.get_or_insert(fingerprint);
+        assert_eq!(winner, fingerprint, "two transactions committed: {self:#?}");
+        self.finish(Some(time));
+    }
+
+    /// Executes a request that has only one possible result.
+    fn ask(&self, to: usize, question: &TxRequest, fingerprint: u64) -> (World, SiteReply<u8>) {
+        self.execute(to, question, fingerprint, &Outcome::Aborted).remove(0)
+    }
+
     /// Executes a request and returns all possible results. `outcome` is recorded if the request
     /// calls for a decision.
-    fn execute(&self, to: usize, question: &TxRequest, outcome: &Outcome) -> Vec<(World, SiteReply<u8>)> {
+    fn execute(
+        &self,
+        to: usize,
+        question: &TxRequest,
+        fingerprint: u64,
+        outcome: &Outcome,
+    ) -> Vec<(World, SiteReply<u8>)> {
         let mut world = self.clone();
         let known = &mut world.known[to];
-        let standing = match rule(known, question) {
+        let standing = match rule(known, question, Some(fingerprint)) {
+            TxDecision::IdReused if self.sites[to].anchor => return vec![(world, SiteReply::IdReused)],
+            TxDecision::IdReused => return vec![(world, SiteReply::Failed(2))],
             TxDecision::Answer(standing) => standing,
             TxDecision::AnswerStaged => TxState::Staged {
                 attempt: known.attempt.as_ref().unwrap().number,
@@ -142,6 +175,7 @@ impl World {
                 let time = TxClock(if self.written[to].is_some() { 1000 + time } else { time });
                 let prepared = if prepare { Some(time) } else { same.and_then(|it| it.prepared) };
                 known.attempt = Some(TxAttempt { number: attempt, staged, prepared, division: 0 });
+                known.fingerprint = fingerprint;
                 let mut all = Vec::new();
                 if prepare && self.faults.blocked != 0 {
                     let mut world = self.clone();
@@ -165,7 +199,7 @@ impl World {
                 if self.sites[to].rows {
                     assert_eq!(world.written[to].replace(time), None, "it is written twice: {self:#?}");
                 }
-                world.finish(Some(time));
+                world.commit(time, self.known[to].fingerprint);
                 TxState::Decided(Outcome::Committed(time))
             }
             TxDecision::Forget(time) => {
@@ -182,6 +216,7 @@ impl World {
             TxDecision::Record => {
                 known.attempt = None;
                 known.decided = Some(outcome.clone());
+                known.fingerprint = fingerprint;
                 world.finish(None);
                 TxState::Decided(outcome.clone())
             }
@@ -198,7 +233,7 @@ impl World {
                 if staged {
                     let question = TxRequest::Settle { attempt, commit: None };
                     let anchor = anchor_of(&self.sites);
-                    let (world, reply) = self.execute(anchor, &question, &Outcome::Aborted).remove(0);
+                    let (world, reply) = self.ask(anchor, &question, self.fingerprint_of(at));
                     *self = world;
                     if let SiteReply::TxState(TxState::Decided(outcome)) = reply {
                         return self.next(at, NextStep::End(End::Decided(outcome)));
@@ -218,9 +253,10 @@ impl World {
             NextStep::End(end) => {
                 match end {
                     End::Committed { time, .. } | End::Decided(Outcome::Committed(time)) => {
-                        self.finish(Some(time));
+                        self.commit(time, self.fingerprint_of(at));
                     }
                     End::Decided(_) | End::Failed(_) => self.finish(None),
+                    End::IdReused => _ = self.rejected.insert(self.fingerprint_of(at)),
                     End::Unknown(_) => {}
                 }
                 self.running[at] = None;
@@ -243,7 +279,8 @@ impl World {
             let question = &self.questions[usize::from(request.ticket)];
             let ending = self.running[request.from].as_ref().and_then(|it| it.core.ending().cloned());
             let outcome = ending.unwrap_or(Outcome::Aborted);
-            let mut carried_out = self.execute(request.to, question, &outcome);
+            let mut carried_out =
+                self.execute(request.to, question, self.fingerprint_of(request.from), &outcome);
             if self.faults.moved != 0 && matches!(question, TxRequest::Begin { .. }) {
                 // The request may have been carried out, and is retried because there was no reply.
                 let done = carried_out.iter().map(|(world, _)| world.clone()).chain([self.clone()]);
@@ -310,13 +347,19 @@ impl World {
         let anchor = anchor_of(&self.sites);
         let rows: Vec<usize> = (0..self.sites.len()).filter(|at| self.sites[*at].rows).collect();
         let Some(look) = &self.look else {
-            let attempts: BTreeSet<u32> =
-                self.known.iter().filter_map(|known| Some(known.attempt.as_ref()?.number)).collect();
-            for attempt in attempts {
+            let attempt_of = |known: &TxKnowledge| Some((known.attempt.as_ref()?.number, known.fingerprint));
+            let attempts: BTreeSet<(u32, u64)> = self.known.iter().filter_map(attempt_of).collect();
+            for (attempt, fingerprint) in attempts {
                 for prevent in [false, true] {
                     let mut world = self.clone();
-                    world.look =
-                        Some(Look { attempt, prevent, answers: Vec::new(), commit: None, informed: 0 });
+                    world.look = Some(Look {
+                        attempt,
+                        fingerprint,
+                        prevent,
+                        answers: Vec::new(),
+                        commit: None,
+                        informed: 0,
+                    });
                     world.ask_anchor(anchor, all);
                 }
             }
@@ -325,7 +368,7 @@ impl World {
         let (attempt, prevent) = (look.attempt, look.prevent);
         if let Some(commit) = look.commit {
             let question = TxRequest::Settle { attempt, commit };
-            let (mut world, _) = self.execute(rows[look.informed], &question, &Outcome::Aborted).remove(0);
+            let (mut world, _) = self.ask(rows[look.informed], &question, look.fingerprint);
             let look = world.look.as_mut().unwrap();
             look.informed += 1;
             if look.informed == rows.len() {
@@ -334,8 +377,7 @@ impl World {
             all.push(world);
         } else if look.answers.len() < rows.len() {
             let question = TxRequest::Prepared { attempt, prevent, division: 0 };
-            let (mut world, reply) =
-                self.execute(rows[look.answers.len()], &question, &Outcome::Aborted).remove(0);
+            let (mut world, reply) = self.ask(rows[look.answers.len()], &question, look.fingerprint);
             let SiteReply::TxState(standing) = reply else { unreachable!() };
             world.look.as_mut().unwrap().answers.push(Some(standing));
             all.push(world);
@@ -351,7 +393,7 @@ impl World {
                 Conclusion::Committed(time) => Some(time),
             };
             let question = TxRequest::Settle { attempt, commit };
-            let (world, reply) = self.execute(anchor, &question, &Outcome::Aborted).remove(0);
+            let (world, reply) = self.ask(anchor, &question, look.fingerprint);
             world.record(reply, all);
         }
     }
@@ -359,7 +401,7 @@ impl World {
     fn ask_anchor(&self, anchor: usize, all: &mut Vec<World>) {
         let look = self.look.as_ref().unwrap();
         let question = TxRequest::Staged { attempt: look.attempt, prevent: look.prevent };
-        let (world, reply) = self.execute(anchor, &question, &Outcome::Aborted).remove(0);
+        let (world, reply) = self.ask(anchor, &question, look.fingerprint);
         if matches!(reply, SiteReply::TxState(TxState::Staged { .. })) {
             all.push(world);
         } else {
@@ -383,11 +425,13 @@ impl World {
     /// Checks the invariants.
     fn check(&self) {
         let anchor = &self.known[anchor_of(&self.sites)];
+        let is_rejected = self.winner.is_some_and(|it| self.rejected.contains(&it));
+        assert!(!is_rejected, "a rejected transaction committed: {self:#?}");
         match self.outcome {
             Some(Some(time)) => {
                 let kept = |known: &TxKnowledge| match &known.decided {
                     Some(outcome) => *outcome == Outcome::Committed(time),
-                    None => known.attempt.is_some(),
+                    None => known.attempt.is_some() && Some(known.fingerprint) == self.winner,
                 };
                 assert!(kept(anchor), "the home forgot a committed transaction: {self:#?}");
                 for (at, site) in self.sites.iter().enumerate() {
@@ -419,7 +463,7 @@ impl World {
         let attempt = committed.unwrap() as u32;
         for (to, _) in self.sites.iter().enumerate().filter(|(_, site)| site.rows && !site.anchor) {
             let question = TxRequest::Settle { attempt, commit: Some(time) };
-            let (after, reply) = self.execute(to, &question, &Outcome::Aborted).remove(0);
+            let (after, reply) = self.ask(to, &question, self.winner.unwrap());
             let SiteReply::TxState(standing) = reply else { unreachable!() };
             assert!(knows_outcome(&standing), "{standing:?} keeps the home from forgetting: {self:#?}");
             assert_eq!(after.written[to], Some(time), "a participant missed the decision: {self:#?}");
@@ -498,7 +542,7 @@ fn without_trouble_a_transaction_commits_at_the_latest_of_the_times() {
     let mut world = World::new(vec![site(true, true), site(true, false)], 1, NO_FAULTS);
     while let Some(request) = world.requests.iter().next().cloned() {
         let question = world.questions[usize::from(request.ticket)].clone();
-        let (mut next, reply) = world.execute(request.to, &question, &Outcome::Aborted).remove(0);
+        let (mut next, reply) = world.ask(request.to, &question, 0);
         next.requests.remove(&request);
         next.hear(&request, reply);
         world = next;
@@ -542,6 +586,30 @@ fn two_coordinators_of_the_same_transaction() {
         let ends = explored(&[site(true, true), site(true, false)], 2, faults, 8);
         assert!(ends.contains(&Some(Some(TxClock(17)))), "{ends:?}");
     }
+}
+
+#[test]
+fn two_transactions_with_the_same_id() {
+    let faults = [
+        Faults { lost: 1, ..NO_FAULTS },
+        Faults { repeated: 1, ..NO_FAULTS },
+        Faults { blocked: 1, ..NO_FAULTS },
+        Faults { refused: 1, ..NO_FAULTS },
+        Faults { moved: 1, ..NO_FAULTS },
+    ];
+    for sites in [[site(true, true), site(true, false)], [site(false, true), site(true, false)]] {
+        for faults in faults {
+            let (states, ends) =
+                explore(World { reuses_id: true, ..World::new(sites.to_vec(), 2, faults) }, 9);
+            println!("{sites:?} {faults:?}: {states} states");
+            assert!(ends.contains(&Some(Some(TxClock(17)))) && ends.contains(&Some(None)), "{ends:?}");
+        }
+    }
+}
+
+#[test]
+fn two_coordinators_with_a_failed_condition_and_a_duplicated_request() {
+    explored(&[site(false, true), site(true, false)], 2, Faults { refused: 1, repeated: 1, ..NO_FAULTS }, 9);
 }
 
 #[test]

@@ -28,6 +28,30 @@ async fn unlock(cohort: &Cohort, id: TxId) {
 }
 
 #[test]
+fn an_id_is_not_reported_as_reused_before_the_other_transaction_is_durable() {
+    on_runtime(async {
+        let machine = Machine::new();
+        let cohort = machine.start().await;
+        cohort.write(put(2, "first", "x"), false, soon()).await.unwrap();
+        let held = machine.hold_syncs();
+        let reuse = |deadline| {
+            let tx = tx(1, vec![op("b", WriteOp::Delete)]);
+            let begin = Begin { tx, fingerprint: 7, attempt: 1, division: 0, stage: None };
+            cohort.begin(begin, Duration::from_secs(60), deadline)
+        };
+        let early = async {
+            held.reached().await;
+            let response = reuse(after_millis(100)).await;
+            held.release();
+            response
+        };
+        let (_, early) = futures_util::future::join(lock(&cohort), early).await;
+        assert_matches!(early, Err(RequestError::Unknown { .. }));
+        assert_matches!(reuse(soon()).await, Err(RequestError::IdReused { .. }));
+    });
+}
+
+#[test]
 fn all_who_waited_for_one_row_have_their_turn_when_it_is_unlocked() {
     on_runtime(async {
         let cohort = Machine::new().start().await;

@@ -254,7 +254,7 @@ fn another_transaction_under_the_same_id_is_neither_taken_for_this_one_nor_harme
     assert_eq!(standing(b.ask(1, 77, settle)), TxState::Nothing { given_up: 0 });
     assert_eq!(standing(b.ask(1, 77, TxRequest::Staged { attempt: 1, prevent: true })), TxState::GivenUp(1));
     let begin = Begin { tx: tx(1, vec![update("a")]), fingerprint: 77, attempt: 1, division: 0, stage: None };
-    assert_eq!(b.sequencer.begin(|_, after| after, &begin, 0, &seen(1)), Verdict::IdReused);
+    assert_eq!(b.sequencer.begin(|_, after| after, &begin, 0, &seen(1)), Verdict::IdReused { sequence: 1 });
     assert_eq!(b.take().steps.len(), 1, "only the first was held");
 }
 

@@ -208,7 +208,10 @@ fn what_came_to_nothing_elsewhere_is_not_noted_before_it_has_ended_here() {
         OwnershipCommand::Step { step, records: vec![(id.clone(), record)] }
     };
     assert_eq!(bench.change(told(TxOutcome::Aborted)), Verdict::TransactionsPending { held: 1 });
-    // The intent would not record the commit of a different transaction with its ID either.
+    // A commit must wait too. The intent may be a duplicate, or belong to a different transaction,
+    // and then leaves no record of the commit.
+    let verdict = bench.change(told(TxOutcome::Committed(TxClock(5))));
+    assert_eq!(verdict, Verdict::TransactionsPending { held: 1 });
     let outcome = TxOutcome::Committed(TxClock(5));
     let records = vec![(id.clone(), TxRecord { outcome, fingerprint: 7, decided_at: TxClock(5) })];
     let step = OwnershipStep::ImportChanges { epoch: 2, items: Bytes::new() };

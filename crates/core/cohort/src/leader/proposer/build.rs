@@ -216,8 +216,10 @@ impl Proposer {
                     matches!(command, OwnershipCommand::Freeze(_) | OwnershipCommand::Open { .. });
                 let pass = |time| self.shared.leader_state().clock.pass_commit(time);
                 let verdict = sequencer.change_ownership(pass, command);
-                if let Verdict::TransactionsPending { .. } | Verdict::OwnershipChanged { sequence: 0 } =
-                    verdict
+                // An import that is waiting must not prolong a pause that another command began.
+                if !matches!(command, OwnershipCommand::Step { .. })
+                    && let Verdict::TransactionsPending { .. } | Verdict::OwnershipChanged { sequence: 0 } =
+                        verdict
                 {
                     *paused_until = Some(Instant::now() + PAUSED_FOR);
                 }

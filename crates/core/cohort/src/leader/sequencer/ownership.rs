@@ -203,14 +203,15 @@ impl Sequencer {
         }
     }
 
-    /// Counts the imported records whose transaction ID still has an intent in this cohort.
-    /// Importing such a record now could lose the outcome: the record would be ignored because of
-    /// the intent, which may later be removed without leaving a record of its own.
+    /// Counts the imported records whose transaction ID still has an undecided intent in this
+    /// cohort. Importing such a record now could lose the outcome: the record would be ignored
+    /// because of the intent, which may later be removed without leaving a record of its own.
     fn held_against(&self, records: &[(TxId, TxRecord)]) -> usize {
         // An intent that the current entry removes still exists until the entry is applied.
         let is_held = |id: &TxId| {
             let proposed = self.transactions.get(id);
-            self.locks.get(id).is_some() || proposed.is_some_and(|it| it.sequence == self.sequence)
+            self.locks.get(id).is_some_and(|it| it.committed.is_none())
+                || proposed.is_some_and(|it| it.sequence == self.sequence)
         };
         records.iter().filter(|(id, _)| is_held(id)).count()
     }

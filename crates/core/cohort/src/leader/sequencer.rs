@@ -147,7 +147,7 @@ pub enum Verdict {
     /// An undecided multi-cohort transaction has locked some of the rows. Submit the request again
     /// after that transaction ends.
     Blocked,
-    /// The same transaction is running as a multi-cohort transaction.
+    /// A multi-cohort transaction with the same ID is in progress.
     Undecided,
     /// The state of a multi-cohort transaction, valid once entry `sequence` is applied.
     TxState {
@@ -344,10 +344,10 @@ impl Sequencer {
         if let Some(verdict) = self.known(&tx.id, fingerprint, tx.id_from_client) {
             return verdict;
         }
-        if let Some(held_intent) = self.locks.get(&tx.id) {
-            let reused = tx.id_from_client && held_intent.fingerprint != fingerprint;
-            let sequence = self.last_entry_about(&tx.id);
-            return if reused { Verdict::IdReused { sequence } } else { Verdict::Undecided };
+        // Do not report a reused ID yet, even if the intent belongs to a different transaction. If
+        // that transaction is abandoned, a delayed copy of this request can still commit.
+        if self.locks.get(&tx.id).is_some() {
+            return Verdict::Undecided;
         }
         if self.is_blocked(tx) {
             return Verdict::Blocked;

@@ -30,6 +30,10 @@ named! {
         SkippedCut = "skipped-cut",
         /// Requesting the status of a running transaction aborts the transaction.
         HastyAbort = "hasty-abort",
+        /// A delayed recovery request about an earlier attempt removes the record of a later one.
+        ErasedAttempt = "erased-attempt",
+        /// Two-phase commit does not distinguish between transactions that have the same ID.
+        IgnoredFingerprint = "ignored-fingerprint",
         /// A transaction that the client retries is executed again.
         ForgottenOutcome = "forgotten-outcome",
         /// Each chunk of a scan reads at the current timestamp instead of the scan's timestamp.

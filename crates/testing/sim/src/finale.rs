@@ -1,5 +1,6 @@
 //! The final checks, without any faults: the cell must settle and return all of its data.
 
+use super::contention::check_contests;
 use super::derived::check_counters;
 use super::shared::{Phase, Shared};
 use super::system::{Digest, Peer, Trouble};
@@ -82,6 +83,10 @@ pub async fn conclude<P: Peer>(shared: Rc<Shared>, peer: Rc<P>) {
             Ok(()) => break,
             Err(trouble) => refused(&shared, trouble).await,
         }
+    }
+    while let Err(trouble) = Box::pin(check_contests(&shared, &*peer, soon)).await {
+        waiting("the outcomes of the contended transactions".into());
+        refused(&shared, trouble).await;
     }
     let truth = loop {
         waiting("a scan of all versions".into());

@@ -14,6 +14,7 @@
 //! * [`apps`]: the whole cell with an app, whose calls and events are checked.
 //! * [`data`]: the whole cell with indexes and large values.
 //! * [`etcd`]: the whole cell with the etcd API.
+//! * [`contention`]: the whole cell with contended rows and reused transaction IDs.
 //! * [`rollbacks`]: the whole cell with restored snapshots, long outages and forced recoveries.
 //! * [`upgrades`]: the whole cell during a rolling upgrade, with rollbacks.
 //! * [`partitions`]: the whole cell during a lasting partial partition.
@@ -32,6 +33,7 @@ pub mod apps;
 mod backups;
 pub mod cohorts;
 pub mod console;
+pub mod contention;
 pub mod data;
 pub mod derived;
 mod drives;

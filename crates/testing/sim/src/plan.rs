@@ -186,6 +186,8 @@ pub struct Plan {
     pub atlas: Vec<BTreeSet<usize>>,
     /// The number of clients on each peer.
     pub clients: usize,
+    /// The number of clients on each peer that run the [contention](crate::contention) workload.
+    pub contenders: u64,
     /// The number of rows that the clients contend for.
     pub keys: u64,
     /// The maximum client think time between calls, in ms.
@@ -249,6 +251,7 @@ impl Plan {
             peers,
             atlas,
             clients: rng.between(1, 3) as usize,
+            contenders: 0,
             keys: rng.between(20, 300),
             think_millis: rng.between(40, 200),
             chaos_millis,

@@ -3,7 +3,7 @@
 
 use super::trace::Trace;
 use super::world::{Failure, Outcome};
-use super::{Plan, apps, cohorts, data, etcd, geo, partitions, rollbacks, upgrades, whole};
+use super::{Plan, apps, cohorts, contention, data, etcd, geo, partitions, rollbacks, upgrades, whole};
 use crate::say;
 use serde::{Deserialize, Serialize};
 use skein_model::planted::{self, Bug};
@@ -41,6 +41,8 @@ pub enum What {
     Data,
     /// The whole cell with the etcd API.
     Etcd,
+    /// The whole cell with contended rows and reused transaction IDs.
+    Contention,
     /// The whole cell with restored snapshots, long outages and forced recoveries.
     Rollbacks,
     /// The whole cell during a rolling upgrade.
@@ -62,6 +64,7 @@ impl What {
             What::Apps => "apps",
             What::Data => "data",
             What::Etcd => "etcd",
+            What::Contention => "contention",
             What::Rollbacks => "rollbacks",
             What::Upgrades => "upgrades",
             What::Partitions => "partitions",
@@ -76,6 +79,7 @@ impl What {
             What::Apps => apps::plan(seed).brief(),
             What::Data => data::plan(seed).brief(),
             What::Etcd => etcd::plan(seed).brief(),
+            What::Contention => contention::plan(seed).brief(),
             What::Rollbacks => rollbacks::plan(seed).brief(),
             What::Upgrades => upgrades::plan(seed).brief(),
             What::Partitions => partitions::plan(seed).brief(),
@@ -185,6 +189,7 @@ fn here(what: What, seed: u64, print: Print, moved: Arc<AtomicU64>) -> Report {
         What::Apps => apps::simulate(seed, trace),
         What::Data => data::simulate(seed, trace),
         What::Etcd => etcd::simulate(seed, trace),
+        What::Contention => whole::simulate(contention::plan(seed), trace),
         What::Rollbacks => whole::simulate(rollbacks::plan(seed), trace),
         What::Upgrades => upgrades::simulate(seed, trace),
         What::Partitions => partitions::simulate(seed, trace),

@@ -1,6 +1,7 @@
 //! The shared state of a run: the clock, the history, the commands to peers, and the observed state
 //! of the peers.
 
+use super::contention::Contest;
 use super::derived::Counters;
 use super::machine::Machine;
 use super::plan::Plan;
@@ -95,6 +96,8 @@ pub struct Shared {
     pub leases: RefCell<super::derived::Leases>,
     /// The history of the table with lifecycle events and of the in-memory table.
     pub tables: RefCell<Tables>,
+    /// The transactions of the contention workload.
+    pub contests: RefCell<Vec<Contest>>,
     /// The most recently isolated leader, and when it was isolated, in ms.
     pub isolated: Cell<Option<(usize, u64)>>,
     /// The backup target.
@@ -172,6 +175,7 @@ impl Shared {
             counters: RefCell::default(),
             leases: RefCell::default(),
             tables: RefCell::default(),
+            contests: RefCell::default(),
             isolated: Cell::default(),
             backups: skein_backup::Target::in_memory(),
             commits: RefCell::default(),

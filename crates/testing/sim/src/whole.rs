@@ -209,7 +209,12 @@ impl Peer for WholePeer {
     }
 
     async fn write(&self, tx: Transaction, deadline: Instant) -> Result<CallResult, Trouble> {
-        Ok(match Box::pin(self.cell.write(tx, deadline)).await.map_err(|error| self.trouble(error))? {
+        let may_reuse_id = tx.ops.first().is_some_and(|op| op.table == super::contention::CONTENDED);
+        let trouble = |error| match error {
+            RequestError::IdReused { .. } if may_reuse_id => Trouble::Nothing(error.to_string()),
+            error => self.trouble(error),
+        };
+        Ok(match Box::pin(self.cell.write(tx, deadline)).await.map_err(trouble)? {
             TxOutcome::Committed(time) => CallResult::Committed(time),
             TxOutcome::Refused(Refusal::Collision { .. }) => CallResult::Collision,
             TxOutcome::Refused(Refusal::Stale { latest, .. }) => CallResult::Stale(latest),

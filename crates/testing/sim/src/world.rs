@@ -240,6 +240,10 @@ pub(super) fn start_clients<P: Peer>(shared: &Rc<Shared>, peer: &Rc<P>, index: u
         let number = (starts << 16) | ((index as u64) << 8) | n;
         tokio::task::spawn_local(Box::pin(Client::new(shared.clone(), peer.clone(), number).live()));
     }
+    for n in 0..shared.plan.contenders {
+        let number = (starts << 16) | ((index as u64) << 8) | 0x80 | n;
+        tokio::task::spawn_local(Box::pin(Client::new(shared.clone(), peer.clone(), number).contend()));
+    }
     let hurried = Client::new(shared.clone(), peer.clone(), (starts << 16) | ((index as u64) << 8) | 0xFF);
     tokio::task::spawn_local(Box::pin(hurried.race_elections(index)));
     if P::WATCHES && !shared.rng.fork("watched", index as u64 | starts << 8).one_in(3) {

@@ -550,3 +550,39 @@ pub(crate) async fn settle_all(peer: &PeerState, settle: &Settle, deadline: Inst
 pub(crate) fn place_of(peer: &PeerState, routes: &Routes, hash: u32) -> Result<Place, RequestError> {
     routes.place_at(hash).map(|place| peer.router.near(place))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use skein_model::Slice;
+
+    #[test]
+    fn requests_to_the_anchor_are_routed_by_the_id_even_if_it_has_rows() {
+        let id = TxId::from_be_bytes(&[1]);
+        let ops = Vec::new();
+        let tx = Transaction { id: id.clone(), id_from_client: false, condition: None, author: None, ops };
+        let participant = |group, about| Participant {
+            place: Place { group: RaftGroupId(group), hosts: Vec::new(), slice: Slice::ALL, ahead: false },
+            ops: vec![0],
+            tx: tx.clone(),
+            about,
+        };
+        let plan = Plan {
+            id: id.clone(),
+            fingerprint: 0,
+            owner: 1,
+            division: 0,
+            whole: tx.clone(),
+            participants: vec![participant(1, 10), participant(2, 20)],
+            anchor: 0,
+            admission: Admission::Allowed,
+            unreserved: Mutex::default(),
+        };
+        let route = |to| match plan.ask(to, TxRequest::Settle { attempt: 1, commit: None }, Outcome::Aborted)
+        {
+            RowRequest::TxQuery { about, .. } => about,
+            other => panic!("{other:?} is not a query"),
+        };
+        assert_eq!((route(0), route(1)), (id.anchor(), 20));
+    }
+}

@@ -300,7 +300,7 @@ pub enum TxDecision {
 /// Decides how to handle a request, based on what the cohort knows. `fingerprint` is that of the
 /// sender's transaction; `None` if the sender knows only the ID.
 pub fn rule(known: &TxKnowledge, question: &TxRequest, fingerprint: Option<u64>) -> TxDecision {
-    if known.is_about_other(fingerprint) {
+    if known.is_about_other(fingerprint) && !planted::is(Bug::IgnoredFingerprint) {
         return rule_for_reused_id(known, question);
     }
     if let Some(outcome) = &known.decided {

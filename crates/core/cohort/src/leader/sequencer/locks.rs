@@ -307,6 +307,9 @@ impl Sequencer {
         if is_unprepared && let Some(attempt) = &mut known.attempt {
             attempt.prepared = None;
         }
+        if is_unprepared && planted::is(Bug::ErasedAttempt) {
+            known.attempt = None;
+        }
         known.given_up = given_up;
         match self.transactions.get(id).map(|tx| (&tx.fate, tx.fingerprint)) {
             Some((ProposedState::Decided(outcome), fingerprint)) => {
@@ -339,7 +342,7 @@ impl Sequencer {
     }
 
     /// The entry that last changed the transaction's state; zero if it was applied long ago.
-    pub(super) fn last_entry_about(&self, id: &TxId) -> u64 {
+    fn last_entry_about(&self, id: &TxId) -> u64 {
         self.transactions.get(id).map_or(0, |tx| tx.sequence)
     }
 

@@ -30,6 +30,14 @@ pub fn crate_dirs() -> Vec<PathBuf> {
     found
 }
 
+/// Copies a directory with its permissions and modification times, as `cp -a` does.
+#[track_caller]
+pub fn copy_dir(from: impl AsRef<Path>, to: impl AsRef<Path>) {
+    let (from, to) = (from.as_ref(), to.as_ref());
+    let status = Command::new("cp").arg("-a").args([from, to]).status().expect("cp is installed");
+    assert!(status.success(), "cannot copy {} to {}", from.display(), to.display());
+}
+
 /// Reports that all or part of the current test was skipped. `prerequisite` is a one-word name for
 /// what is missing. CI fails unless that name is listed in `.ci/allowed-skips`.
 pub fn skip(prerequisite: &str, why: impl Display) {

@@ -399,7 +399,7 @@ fn cell_and_copy(ground: &Ground) -> [String; 3] {
     let peer = solo(&dir, &["--backup-to", &target]);
     await_archive(&peer);
     peer.server.stop();
-    assert!(std::process::Command::new("cp").args(["-a", &dir, &copy]).status().unwrap().success());
+    skein_testkit::copy_dir(&dir, &copy);
     [dir, copy, target]
 }
 

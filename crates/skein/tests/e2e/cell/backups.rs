@@ -236,7 +236,7 @@ fn without_history_no_deleted_row_returns_and_a_copy_of_the_cell_is_refused() {
         (cell.ask("GET", "/t/a", &[("Read-TxClock", &deleted.to_string())], "").status == 410).then_some(())
     });
     cell.server.stop();
-    assert!(Command::new("cp").args(["-a", &dir, &copy]).status().unwrap().success());
+    skein_testkit::copy_dir(&dir, &copy);
     let cell = solo(&dir, &[]);
     let second = back_up(&cell, &[&target]).1;
     assert_eq!(rows(&restored(&ground, &target, second, &[]), None), rows(&cell, None));
@@ -292,7 +292,7 @@ fn a_server_replaces_a_damaged_chain_and_notices_its_copy_and_a_vanished_target(
     assert_eq!(rows(&solo(&path(&ground, "new"), &["--restore-from", &target]), None), rows(&cell, None));
     cell.server.stop();
 
-    assert!(Command::new("cp").args(["-a", &dir, &copy]).status().unwrap().success());
+    skein_testkit::copy_dir(&dir, &copy);
     let [cell, copy] = [dir, copy].map(|dir| solo(&dir, &["--backup-to", &target]));
     let time = written(&cell.put("/table/0x2?key=a", "1"));
     within(|| (Some(time) <= status(&cell)["restorable"].as_u64()).then_some(()));

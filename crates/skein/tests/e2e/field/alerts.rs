@@ -224,7 +224,7 @@ fn a_damaged_only_replica_is_reported_until_its_directory_is_replaced() {
     let mark = noise(1, 100_000);
     assert_eq!(ask(&server.http, "PUT", "/table/1?key=a", &[("Content-Type", "a/b")], &mark).status, 200);
     server.stop();
-    assert!(Command::new("cp").arg("-a").args([&dir, &copy]).status().unwrap().success());
+    skein_testkit::copy_dir(&dir, &copy);
     for file in crate::cell::backups::files(&dir.join("cohorts")) {
         let mut bytes = std::fs::read(&file).unwrap();
         if let Some(at) = bytes.windows(16).position(|it| *it == mark[50_000..50_016]) {

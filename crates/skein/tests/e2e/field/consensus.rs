@@ -9,7 +9,6 @@ use skein_storage::small_file::Kind;
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::time::{Duration, Instant};
 
 /// A cell whose peers keep their addresses across restarts.
@@ -49,18 +48,14 @@ impl Cell {
     }
 
     fn copy(&self, host: &str) {
-        copy(&self.dir(host), &self.copy_of(host));
+        skein_testkit::copy_dir(self.dir(host), self.copy_of(host));
     }
 
     /// Replaces the directory of a stopped host with its copy.
     fn put_back(&self, host: &str) {
         fs::remove_dir_all(self.dir(host)).unwrap();
-        copy(&self.copy_of(host), &self.dir(host));
+        skein_testkit::copy_dir(self.copy_of(host), self.dir(host));
     }
-}
-
-fn copy(from: &Path, to: &Path) {
-    assert!(Command::new("cp").arg("-a").args([from, to]).status().unwrap().success());
 }
 
 /// Reorders the peers so that the leader of the only cohort comes first.

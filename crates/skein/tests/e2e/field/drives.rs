@@ -9,7 +9,6 @@ use crate::support::{Server, get, run, said, within};
 use serde_json::{Value, json};
 use skein_testkit::assert_latency;
 use std::path::Path;
-use std::process::Command;
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -172,7 +171,7 @@ fn copies_and_nested_directories_are_refused() {
     server.stop();
 
     for (from, to) in [(&a, &old), (&b, &copy)] {
-        assert!(Command::new("cp").arg("-a").args([from, to]).status().unwrap().success());
+        skein_testkit::copy_dir(from, to);
         assert!(refusal(to).contains("the directory is a copy"));
     }
     // Each startup increments a counter (the mark) on the drive. Start twice, because a difference

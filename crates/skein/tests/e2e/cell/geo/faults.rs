@@ -223,7 +223,7 @@ fn a_cell_that_is_rolled_back_serves_nothing_until_it_has_the_writes_of_all_othe
     world.become_equal();
     world.kill("ams");
     let (dir, snapshot) = (world.dir("ams"), world.dir("snapshot"));
-    assert!(std::process::Command::new("cp").arg("-a").args([&dir, &snapshot]).status().unwrap().success());
+    skein_testkit::copy_dir(&dir, &snapshot);
     world.restart("ams");
     put(&world.server("ams").http, "/orders/stock", "5");
     delete(world.server("ams"), "/orders/gone");
@@ -297,7 +297,7 @@ fn a_new_table_neither_hides_a_rollback_nor_looks_like_one() {
     world.join();
     world.kill("ams");
     let (dir, snapshot) = (world.dir("ams"), world.dir("snapshot"));
-    assert!(std::process::Command::new("cp").arg("-a").args([&dir, &snapshot]).status().unwrap().success());
+    skein_testkit::copy_dir(&dir, &snapshot);
     world.restart("ams");
     let mut document = world.document();
     document["tables"].as_array_mut().unwrap().push(serde_json::json!({"table": "notes", "writer": "ams"}));

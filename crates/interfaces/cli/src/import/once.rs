@@ -184,7 +184,11 @@ pub async fn load<F: Future<Output = Result<bool, String>>>(
     let started = Instant::now();
     let (mut seen, mut since, mut reported) = (None, Instant::now(), false);
     loop {
-        let waits_for = match lock.look().await.and(is_restored().await) {
+        let looked = async {
+            lock.look().await?;
+            is_restored().await
+        };
+        let waits_for = match looked.await {
             Ok(is_restored) => match &lock.found {
                 Some((Note { progress: None, .. }, _)) => return Ok(None),
                 _ if is_restored => {

@@ -56,8 +56,9 @@ pub enum BackupError {
     /// The target contains a backup that this cell did not write. Extending it would mix the
     /// histories of two cells.
     #[error(
-        "this cell did not write the backup {0}: either this cell is running on a copied directory, or a \
-         copy of this cell is writing to the same target; use a separate target for each cell"
+        "this cell did not write the backup {0}: either this cell is running on a copied directory, a \
+         copy of this cell is writing to the same target, or the target is outdated or damaged; use a \
+         separate target for each cell, and check this one with `skein backup verify`"
     )]
     Foreign(String),
 }

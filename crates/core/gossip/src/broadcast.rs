@@ -10,9 +10,9 @@
 //!
 //! An origin has no tree if it is new or has restarted, or if its tree was evicted to make room for
 //! more recent origins. Instead of flooding the network, its next broadcast is preceded by short
-//! announcements (*scouts*) that build the tree; see [`Start::Scout`]. Trees are directed and never
-//! shared, so a slow peer that is a leaf in one tree does not have to relay broadcasts in all the
-//! others.
+//! announcements (*scouts*) that build the tree; see [`BroadcastConfig::eager_hops`]. Trees are
+//! directed and never shared, so a slow peer that is a leaf in one tree does not have to relay
+//! broadcasts in all the others.
 //!
 //! Push, lazy push, graft and prune follow Leitão, Pereira and Rodrigues, "Epidemic Broadcast
 //! Trees" (SRDS 2007), sections 3.3 to 3.8. This implementation adds per-origin trees, scouts,
@@ -29,9 +29,9 @@ mod seen;
 mod trees;
 mod wanted;
 
-pub use config::{BroadcastConfig, Keying, Start};
+pub use config::BroadcastConfig;
 pub use mark::Mark;
-pub use message::{BroadcastMessage, Gossip, Have, KINDS, PATH_MAX, Short, Span};
+pub use message::{BroadcastMessage, Gossip, Have, KINDS, Short, Span};
 pub use seen::{LEAP_MAX, WINDOW};
 
 use crate::io::{Cx, Outbox, Refused};
@@ -212,8 +212,6 @@ pub struct Broadcast {
     incarnation: u64,
     /// The sequence number of this peer's latest broadcast.
     seq: u32,
-    /// The shared tree used by [`Start::Shared`].
-    shared: LinkSet,
     /// Whether another peer has forged broadcasts with sequence numbers that this peer has not yet
     /// reached.
     is_forged: bool,
@@ -233,7 +231,6 @@ impl Broadcast {
             me,
             incarnation,
             seq: 0,
-            shared: LinkSet::default(),
             is_forged: false,
             seen: Seen::default(),
             trees: Trees::default(),
@@ -300,7 +297,6 @@ impl Broadcast {
     /// Handles a new link by sending a list of the retained broadcasts, so that the neighbour can
     /// request any that it missed.
     pub fn link_up(&mut self, link: Link, cx: &mut Cx<'_>) {
-        self.shared.insert(link);
         if !self.cache.is_empty() {
             self.send(link, &BroadcastMessage::Recent(self.cache.spans()), cx);
         }
@@ -308,7 +304,6 @@ impl Broadcast {
 
     /// Handles the loss of a link: requests that were sent over it move to other links.
     pub fn link_down(&mut self, link: Link, cx: &mut Cx<'_>) {
-        self.shared.remove(link);
         self.trees.cut(link);
         self.cache.cut(link);
         self.wanted.cut(link, cx.now);

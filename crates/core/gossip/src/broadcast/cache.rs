@@ -8,15 +8,14 @@ use super::{Channel, Mark, MessageId};
 use crate::links::{LINKS_MAX, Link, LinkSet};
 use crate::time::Time;
 use bytes::Bytes;
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 /// A retained broadcast. The struct is kept small because the cache may hold a thousand entries.
 #[derive(Clone, Debug)]
 pub struct Kept {
-    /// The encoded message for forwarding, with this peer in the path. These are the fields of a
-    /// [`Body`], stored directly to save padding.
+    /// The encoded message. This and `payload_at` are the fields of a [`Body`], stored directly to
+    /// save padding.
     bytes: Arc<Bytes>,
     /// The tag and sequence number of the [`Short`] ID. The content hash is stored in `bytes`.
     tag: u32,
@@ -29,14 +28,11 @@ pub struct Kept {
     /// twice (index 1).
     pub given: [LinkSet; 2],
     channel: Channel,
-    path: u8,
     /// The hop count on arrival; 0 for a local broadcast.
     hops: u8,
     /// The link on which the broadcast arrived, or [`OWN`], or [`LOST`].
     from: u8,
-    /// Whether this peer had no tree for the origin when the broadcast arrived.
-    pub fresh: bool,
-    path_at: u8,
+    payload_at: u8,
 }
 
 /// The broadcast originated on this peer.
@@ -48,7 +44,7 @@ const LOST: u8 = OWN + 1;
 impl Kept {
     /// Creates a cache entry. `onward` is the message to forward, before its hop count is
     /// incremented.
-    pub fn new(onward: Gossip, fresh: bool, from: Option<Link>, pushed: LinkSet) -> Self {
+    pub fn new(onward: Gossip, from: Option<Link>, pushed: LinkSet) -> Self {
         Self {
             came: 0,
             tag: onward.id.tag(),
@@ -56,11 +52,9 @@ impl Kept {
             pushed,
             given: Default::default(),
             channel: onward.channel,
-            path: onward.path,
             hops: onward.hops,
             from: from.map_or(OWN, |link| link.index() as u8),
-            fresh,
-            path_at: onward.body.path_at,
+            payload_at: onward.body.payload_at,
             bytes: onward.body.bytes,
         }
     }
@@ -73,9 +67,9 @@ impl Kept {
         Short { tag: self.tag, seq: self.seq, mark: self.mark() }
     }
 
-    /// The content hash, which precedes the path in the encoded message.
+    /// The content hash, which precedes the payload in the encoded message.
     fn mark(&self) -> Mark {
-        let before = self.bytes.get(..usize::from(self.path_at)).and_then(<[u8]>::last_chunk);
+        let before = self.bytes.get(..usize::from(self.payload_at)).and_then(<[u8]>::last_chunk);
         before.copied().map(Mark).unwrap_or_default()
     }
 
@@ -84,7 +78,7 @@ impl Kept {
     }
 
     fn body(&self) -> Body {
-        Body { bytes: Arc::clone(&self.bytes), path_at: self.path_at }
+        Body { bytes: Arc::clone(&self.bytes), payload_at: self.payload_at }
     }
 
     /// The link on which the broadcast arrived; `None` for a local broadcast, or if that link is
@@ -95,8 +89,7 @@ impl Kept {
 
     /// The message to forward.
     pub fn onward(&self) -> Gossip {
-        let (channel, path, hops) = (self.channel, self.path, self.hops.saturating_add(1));
-        Gossip { id: self.id(), channel, hops, path, body: self.body() }
+        Gossip { id: self.id(), channel: self.channel, hops: self.hops.saturating_add(1), body: self.body() }
     }
 
     /// Counts a request from the neighbour on `link`. Returns `false` if the neighbour has made too
@@ -131,21 +124,14 @@ pub struct Cache {
     bytes: usize,
     /// The arrival time of the oldest broadcast.
     oldest: Time,
-    /// The tree key for each broadcast whose key differs from its origin's tag.
-    #[expect(clippy::box_collection, reason = "every peer has one, and hardly any needs it")]
-    keys: Option<Box<BTreeMap<Short, u32>>>,
 }
 
 impl Cache {
-    /// Adds a newly arrived broadcast that uses the tree with this key, evicting other broadcasts
-    /// if necessary.
-    pub fn keep(&mut self, mut kept: Kept, now: Time, key: u32, bytes_max: usize, count_max: usize) {
+    /// Adds a newly arrived broadcast, evicting other broadcasts if necessary.
+    pub fn keep(&mut self, mut kept: Kept, now: Time, bytes_max: usize, count_max: usize) {
         kept.came = now.0 as u32;
         if self.len == 0 {
             self.oldest = now;
-        }
-        if key != kept.tag {
-            self.keys.get_or_insert_default().insert(kept.short(), key);
         }
         self.bytes += kept.bytes.len();
         let at = (self.gone + self.len) as usize;
@@ -199,11 +185,6 @@ impl Cache {
         Some((self.time(kept), kept.from()?))
     }
 
-    /// The key of the tree that the broadcast uses.
-    pub fn key(&self, short: Short) -> u32 {
-        self.keys.as_ref().and_then(|keys| keys.get(&short).copied()).unwrap_or(short.tag)
-    }
-
     /// All retained broadcasts, as runs of consecutive numbers.
     pub fn spans(&self) -> Vec<Span> {
         let mut all: Vec<Short> = self.iter().map(Kept::short).collect();
@@ -250,10 +231,8 @@ impl Cache {
 
     /// Heap usage in bytes, including payloads.
     pub fn heap_bytes(&self) -> usize {
-        let keys = self.keys.as_ref().map_or(0, |keys| keys.len() * size_of::<(Short, u32)>());
         self.blocks.capacity() * size_of::<Block>()
             + self.blocks.len() * size_of::<[Option<Kept>; BLOCK]>()
-            + keys
             + self.bytes
     }
 
@@ -297,9 +276,6 @@ impl Cache {
     fn discard(&mut self, place: usize) {
         let Some(kept) = self.slot(place).and_then(Option::take) else { return };
         self.bytes -= kept.bytes.len();
-        if let Some(keys) = &mut self.keys {
-            keys.remove(&kept.short());
-        }
         for at in (self.gone as usize..place).rev() {
             let moved = self.slot(at).and_then(Option::take);
             if let Some(slot) = self.slot(at + 1) {
@@ -334,14 +310,12 @@ mod tests {
     fn kept(origin: u64, seq: u32, bytes: usize) -> Kept {
         let id = MessageId { origin: HostId(origin), incarnation: 1, seq, ..MessageId::default() };
         let gossip = Gossip::new(id, Channel::App, &vec![0; bytes]);
-        Kept::new(gossip, false, None, LinkSet::default())
+        Kept::new(gossip, None, LinkSet::default())
     }
 
     /// Caches a broadcast from origin 1.
     fn keep(cache: &mut Cache, seq: u32, at: Time, bytes: usize, bytes_max: usize, count_max: usize) {
-        let kept = kept(1, seq, bytes);
-        let tag = kept.tag;
-        cache.keep(kept, at, tag, bytes_max, count_max);
+        cache.keep(kept(1, seq, bytes), at, bytes_max, count_max);
     }
 
     fn seqs(cache: &Cache) -> Vec<u32> {
@@ -354,7 +328,7 @@ mod tests {
         let gossip = Gossip { hops: 3, ..Gossip::new(id, Channel::Facts, b"words") };
         let id = gossip.id;
         let link = Link::from_index(2);
-        let kept = Kept::new(gossip.clone(), true, link, LinkSet::default());
+        let kept = Kept::new(gossip.clone(), link, LinkSet::default());
         assert_eq!((kept.id(), kept.from()), (id, link));
         assert_eq!(kept.onward(), Gossip { hops: 4, ..gossip });
         assert_eq!(size_of::<Option<Kept>>(), 32);
@@ -375,7 +349,7 @@ mod tests {
         let mut cache = Cache::default();
         let mut bring = |from: u8, seq: u32, bytes: usize| {
             let kept = Kept { from, ..kept(u64::from(from), seq, bytes) };
-            cache.keep(kept, Time(u64::from(seq)), 0, 10_000, 20);
+            cache.keep(kept, Time(u64::from(seq)), 10_000, 20);
             let count = |from| cache.iter().filter(|kept| kept.from == from).count();
             [1, 2, OWN].map(count)
         };
@@ -405,7 +379,7 @@ mod tests {
         let [one, other] = [1, 2].map(|bytes| kept(1, 1, bytes));
         let (short, other) = (one.short(), other.short());
         assert!(!cache.has_only_others(short));
-        cache.keep(one, Time(0), short.tag, 100, 100);
+        cache.keep(one, Time(0), 100, 100);
         assert!(!cache.has_only_others(short) && cache.has_only_others(other));
         assert!(cache.find(short).is_some() && cache.find(other).is_none());
     }
@@ -426,14 +400,13 @@ mod tests {
         let times = [u64::from(u32::MAX) - 9, u64::from(u32::MAX) + 5, u64::from(u32::MAX) + 2_000_000_000];
         for (seq, at) in (1..).zip(times) {
             let kept = Kept { from: 4, ..kept(1, seq, 1) };
-            cache.keep(kept, Time(at), 7, 100, 100);
+            cache.keep(kept, Time(at), 100, 100);
         }
         let short = |seq| kept(1, seq, 1).short();
         for (seq, at) in (1..).zip(times) {
             assert_eq!(cache.came(short(seq)), link.map(|link| (Time(at), link)));
-            assert_eq!(cache.key(short(seq)), 7, "the tree it came by is another than its origin's");
             cache.discard(cache.gone as usize);
-            assert_eq!((cache.came(short(seq)), cache.key(short(seq))), (None, short(seq).tag));
+            assert_eq!(cache.came(short(seq)), None);
         }
     }
 

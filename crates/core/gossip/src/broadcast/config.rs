@@ -2,48 +2,17 @@
 
 use std::time::Duration;
 
-/// How a peer forwards a broadcast when it is not in the origin's tree. This applies to the
-/// origin's first broadcast, and to the first one after the tree is evicted.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Start {
-    /// Push to every neighbour, and let any neighbour that receives a duplicate prune the link.
-    /// This is the original Plumtree behaviour. It is fast, but sends the payload over every link
-    /// in both directions.
-    Flood,
-    /// Push along a single tree that is shared and repaired by all unknown origins. The original
-    /// Plumtree uses one shared tree for all broadcasts.
-    Shared,
-    /// Push to every neighbour for the first `eager_hops` hops, where duplicates are rare. Beyond
-    /// that, short announcements travel ahead of the payload over every link, and each peer grafts
-    /// itself to the first neighbour that announces the broadcast. The tree of fastest paths is
-    /// therefore in place when the payload arrives, one round trip later.
-    Scout {
-        /// The number of initial hops over which the payload is pushed, 0 to 4. With five links per
-        /// peer, four hops reach about 400 peers.
-        eager_hops: u8,
-    },
-}
-
-/// How trees are keyed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Keying {
-    /// One tree per origin incarnation.
-    Origin,
-    /// One tree for each distinct path, where a path consists of the last 1 to 4 peers that relayed
-    /// the message. This is an experimental alternative for comparison with [`Keying::Origin`]; all
-    /// peers must use the same setting.
-    LastPeers(u8),
-}
-
 /// Broadcast configuration.
 #[derive(Clone, Debug)]
 pub struct BroadcastConfig {
-    /// How a broadcast from an unknown origin is propagated.
-    pub start: Start,
-    /// How trees are keyed.
-    pub keying: Keying,
-    /// The maximum number of trees, 16 to 1024, at 16 bytes each. When [`Keying::LastPeers`] is set
-    /// to k and peers have d links, use at least (d - 1)ᵏ.
+    /// The number of hops over which a broadcast without a tree is pushed to every neighbour, 0
+    /// to 4. Duplicates are rare there: with five links per peer, four hops reach about 400 peers.
+    ///
+    /// Beyond these hops, short announcements (*scouts*) travel ahead of the payload over every
+    /// link, and each peer grafts itself to the first neighbour that announces the broadcast. The
+    /// tree of fastest paths is therefore in place when the payload arrives, one round trip later.
+    pub eager_hops: u8,
+    /// The maximum number of trees, 16 to 1024, at 16 bytes each.
     pub trees_max: usize,
     /// The maximum number of origin incarnations whose past broadcasts are remembered, 256 to 65
     /// 536, at 44 bytes each. If more origins than this are active within
@@ -87,8 +56,7 @@ pub struct BroadcastConfig {
 impl Default for BroadcastConfig {
     fn default() -> Self {
         Self {
-            start: Start::Scout { eager_hops: 2 },
-            keying: Keying::Origin,
+            eager_hops: 2,
             trees_max: 64,
             origins_max: 1024,
             announce_after: Duration::from_millis(20),

@@ -6,10 +6,6 @@ use bytes::Bytes;
 use skein_model::HostId;
 use std::sync::Arc;
 
-/// The maximum number of peers that a message can list as its most recent hops; see
-/// [`Keying::LastPeers`](super::Keying::LastPeers).
-pub const PATH_MAX: usize = 4;
-
 /// The short ID of a broadcast in announcements: about eleven bytes instead of the 26 of a
 /// [`MessageId`].
 ///
@@ -88,30 +84,29 @@ impl Span {
 /// one copy.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Body {
-    /// `| origin: u64 | incarnation | seq | mark: 6 bytes | hash of a peer: u32, oldest first | ×
-    /// path | payload |`
+    /// `| origin: u64 | incarnation | seq | mark: 6 bytes | payload |`
     pub bytes: Arc<Bytes>,
-    /// The byte offset of the path hashes.
-    pub path_at: u8,
+    /// The byte offset of the payload.
+    pub payload_at: u8,
 }
 
 impl Body {
-    fn new(id: MessageId, parts: [&[u8]; 2]) -> Self {
-        let mut writer = Writer::bare(30 + parts[0].len() + parts[1].len());
+    fn new(id: MessageId, payload: &[u8]) -> Self {
+        let mut writer = Writer::bare(30 + payload.len());
         writer.host(id.origin);
         writer.varint(id.incarnation);
         writer.varint(u64::from(id.seq));
         id.mark.write(&mut writer);
-        let path_at = writer.len() as u8; // at most 29
-        parts.iter().for_each(|part| writer.raw(part));
-        Self { bytes: Arc::new(writer.finish()), path_at }
+        let payload_at = writer.len() as u8; // at most 29
+        writer.raw(payload);
+        Self { bytes: Arc::new(writer.finish()), payload_at }
     }
 
     /// Reads the rest of `reader` as a body, and returns it with its ID.
     fn read(mut reader: Reader) -> Result<(Self, MessageId), DecodeError> {
         let (bytes, before) = (reader.tail(), reader.remaining());
         let id = read_id(&mut reader)?;
-        Ok((Self { bytes, path_at: (before - reader.remaining()) as u8 }, id))
+        Ok((Self { bytes, payload_at: (before - reader.remaining()) as u8 }, id))
     }
 
     /// The broadcast's ID.
@@ -121,7 +116,7 @@ impl Body {
     }
 
     fn after_id(&self) -> usize {
-        usize::from(self.path_at)
+        usize::from(self.payload_at)
     }
 }
 
@@ -134,8 +129,6 @@ pub struct Gossip {
     pub channel: Channel,
     /// The hop count, including the last link. Saturates at 255.
     pub hops: u8,
-    /// The number of path hashes before the payload; at most [`PATH_MAX`].
-    pub path: u8,
     pub(super) body: Body,
 }
 
@@ -143,7 +136,7 @@ impl Gossip {
     /// Creates a broadcast with a hop count of zero. The mark in `id` is ignored and recomputed.
     pub fn new(id: MessageId, channel: Channel, payload: &[u8]) -> Self {
         let id = MessageId { mark: Mark::of(id, channel, payload), ..id };
-        Self { id, channel, hops: 0, path: 0, body: Body::new(id, [&[], payload]) }
+        Self { id, channel, hops: 0, body: Body::new(id, payload) }
     }
 
     /// Whether the content matches the hash in the ID.
@@ -151,27 +144,15 @@ impl Gossip {
         Mark::of(self.id, self.channel, &self.payload()) == self.id.mark
     }
 
-    /// Returns a copy with a different path, given as the four-byte hashes of the most recent peers
-    /// (at most [`PATH_MAX`]).
-    pub fn by_path(&self, path: &[u8]) -> Self {
-        let body = Body::new(self.id, [path, &self.payload()]);
-        Self { path: (path.len() / 4) as u8, body, ..*self }
-    }
-
     /// The origin's payload.
     pub fn payload(&self) -> Bytes {
-        self.body.bytes.slice(self.body.after_id() + 4 * usize::from(self.path)..)
-    }
-
-    /// The hashes of the most recent peers on the broadcast's path, four bytes each, oldest first.
-    pub fn passed(&self) -> &[u8] {
-        &self.body.bytes[self.body.after_id()..][..4 * usize::from(self.path)]
+        self.body.bytes.slice(self.body.after_id()..)
     }
 
     /// Encodes the broadcast as a [`BroadcastMessage::Gossip`] or a [`BroadcastMessage::Supply`].
     pub fn encode(&self, supply: bool) -> Frame {
         let mut writer = Writer::new(FIRST_TAG + u8::from(supply), 3);
-        writer.u8(self.channel as u8 | self.path << 4);
+        writer.u8(self.channel as u8);
         writer.u8(self.hops);
         writer.frame_with(&self.body.bytes)
     }
@@ -181,8 +162,8 @@ impl Gossip {
 /// Rodrigues, "Epidemic Broadcast Trees" (SRDS 2007); the others are additions.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum BroadcastMessage {
-    /// `0x20 | channel + 16 × path: u8 | hops: u8 | origin: u64 | incarnation | seq | mark: 6 bytes
-    /// | body |`: a payload, pushed along the tree or sent in response to a graft.
+    /// `0x20 | channel: u8 | hops: u8 | origin: u64 | incarnation | seq | mark: 6 bytes | body |`:
+    /// a payload, pushed along the tree or sent in response to a graft.
     Gossip(Gossip),
     /// `0x21`, same fields: a payload sent in response to a pull, outside any tree.
     Supply(Gossip),
@@ -190,7 +171,7 @@ pub enum BroadcastMessage {
     Have(Vec<Have>),
     /// `0x23 (| tag: u32 | seq | mark |)+`: the sender has these broadcasts or will soon have them.
     /// A receiver that does not know the origin grafts itself to the first sender and relays the
-    /// scout at once. See [`Start::Scout`](super::Start::Scout).
+    /// scout at once. See [`eager_hops`](super::BroadcastConfig::eager_hops).
     Scout(Vec<Short>),
     /// `0x24 (| tag: u32 | seq | mark |)+`: requests these broadcasts, and subsequent broadcasts
     /// from their origins.
@@ -318,23 +299,16 @@ fn read_span(reader: &mut Reader) -> Result<Span, DecodeError> {
 }
 
 fn read_gossip(mut reader: Reader) -> Result<Gossip, DecodeError> {
-    let head = reader.u8("the channel")?;
-    let channel = Channel::from_u8(head & 0x0F).ok_or(DecodeError::Range("the channel"))?;
-    let path = head >> 4;
-    if usize::from(path) > PATH_MAX {
-        return Err(DecodeError::Range("the path"));
-    }
+    let channel = Channel::from_u8(reader.u8("the channel")?).ok_or(DecodeError::Range("the channel"))?;
     let hops = reader.u8("the hop count")?;
     if hops == 0 {
         return Err(DecodeError::Range("the hop count"));
     }
     let (body, id) = Body::read(reader)?;
-    match (body.bytes.len() - body.after_id()).checked_sub(4 * usize::from(path)) {
-        None => return Err(DecodeError::Short("the path")),
-        Some(payload) if payload > PAYLOAD_BYTES_MAX => return Err(DecodeError::Range("the payload")),
-        Some(_) => {}
+    if body.bytes.len() - body.after_id() > PAYLOAD_BYTES_MAX {
+        return Err(DecodeError::Range("the payload"));
     }
-    Ok(Gossip { id, channel, hops, path, body })
+    Ok(Gossip { id, channel, hops, body })
 }
 
 fn read_id(reader: &mut Reader) -> Result<MessageId, DecodeError> {
@@ -363,10 +337,10 @@ mod tests {
             seq,
             mark: Mark::default(),
         });
-        (id, 0_u8..4, 1_u8.., 0_usize..=4, prop::collection::vec(any::<u8>(), 16..64)).prop_map(
-            |(id, channel, hops, path, body)| {
-                let gossip = Gossip::new(id, Channel::from_u8(channel).unwrap(), &body[16..]);
-                Gossip { hops, ..gossip.by_path(&body[..4 * path]) }
+        (id, 0_u8..4, 1_u8.., prop::collection::vec(any::<u8>(), 0..48)).prop_map(
+            |(id, channel, hops, payload)| Gossip {
+                hops,
+                ..Gossip::new(id, Channel::from_u8(channel).unwrap(), &payload)
             },
         )
     }
@@ -444,7 +418,7 @@ mod tests {
     fn a_broadcast_is_true_to_its_name_until_a_bit_of_it_changes() {
         let id = MessageId { origin: HostId(1), incarnation: 1, seq: 1, ..MessageId::default() };
         let gossip = Gossip { hops: 1, ..Gossip::new(id, Channel::App, b"words") };
-        assert!(gossip.is_true_to_its_name() && gossip.by_path(&[1; 8]).is_true_to_its_name());
+        assert!(gossip.is_true_to_its_name());
         let bytes = gossip.encode(false).to_bytes();
         // Test every byte except the hop count, which changes in transit.
         for at in (1..bytes.len()).filter(|at| *at != 2) {

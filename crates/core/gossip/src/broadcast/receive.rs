@@ -81,13 +81,6 @@ impl Broadcast {
             // origins than their duplicate detection can track.
             return Err(Refused::Implausible("the broadcast exceeds the hop limit"));
         }
-        let path = match self.config.keying {
-            Keying::Origin => 0,
-            Keying::LastPeers(count) => gossip.hops.min(count),
-        };
-        if gossip.path != path {
-            return Err(Refused::Implausible("the broadcast path has an unexpected length"));
-        }
         let is_news = match self.seen.sight_of(id) {
             Sight::TooFar => {
                 return Err(Refused::Implausible(
@@ -108,7 +101,9 @@ impl Broadcast {
             // Do not prune the parent. A duplicate from the parent is normal just after this peer
             // has switched parents.
             if !supplied && self.trees.get(short.tag).is_none_or(|tree| tree.parent != Some(from)) {
-                self.prune(from, short, cx);
+                // This prunes only the incoming direction. If both peers pushed simultaneously,
+                // the neighbour prunes the outgoing direction itself.
+                self.send(from, &BroadcastMessage::Prune(short), cx);
             } else {
                 cx.out.broadcast.push_back(BroadcastEvent::Again { id, link: from });
             }
@@ -122,16 +117,6 @@ impl Broadcast {
         let want = self.wanted.remove(short);
         self.take(gossip, Some(from), want, supplied, cx);
         Ok(())
-    }
-
-    /// Asks the neighbour to stop pushing, because this peer already had the broadcast.
-    fn prune(&mut self, from: Link, short: Short, cx: &mut Cx<'_>) {
-        // This prunes only the incoming direction. If both peers pushed simultaneously, the
-        // neighbour prunes the outgoing direction itself.
-        if self.cache.find(short).is_some_and(|kept| kept.fresh) {
-            self.shared.remove(from);
-        }
-        self.send(from, &BroadcastMessage::Prune(short), cx);
     }
 
     /// Accepts a new broadcast: retains it, forwards it to the tree's children and announces it to
@@ -152,26 +137,20 @@ impl Broadcast {
             Some(want) => [want.announcers, want.holders, want.informed, want.wanted_by],
             None => Default::default(),
         };
-        let (key, onward) = self.onward_path(&gossip, from.is_none());
         // Also build a new tree if this peer is the origin and its tree has no children left, which
         // means that all its neighbours are new. Otherwise the broadcast would not be sent until a
         // neighbour requested it.
-        let fresh = self.trees.get(key).is_none_or(|tree| from.is_none() && tree.children.is_empty());
+        let fresh = self.trees.get(short.tag).is_none_or(|tree| from.is_none() && tree.children.is_empty());
         let mut scouts = LinkSet::default();
         let mut eager = LinkSet::default();
-        if fresh {
-            match self.config.start {
-                Start::Flood => eager = others,
-                Start::Shared => eager = self.shared.and(others),
-                Start::Scout { eager_hops } if gossip.hops < eager_hops => {
-                    eager = others.without(announcers);
-                }
-                // Send no scout to neighbours that have announced the broadcast. They still get a
-                // regular announcement later, so that they do not depend on a single sender.
-                Start::Scout { .. } => scouts = others.without(announcers).without(informed),
-            }
+        if fresh && gossip.hops < self.config.eager_hops {
+            eager = others.without(announcers);
+        } else if fresh {
+            // Send no scout to neighbours that have announced the broadcast. They still get a
+            // regular announcement later, so that they do not depend on a single sender.
+            scouts = others.without(announcers).without(informed);
         }
-        let tree = self.trees.plant(key, self.config.trees_max);
+        let tree = self.trees.plant(short.tag, self.config.trees_max);
         if let Some(from) = from
             && !supplied
             && tree.parent != Some(from)
@@ -191,12 +170,12 @@ impl Broadcast {
 
         let payload = gossip.payload();
         if !eager.is_empty() {
-            let hops = onward.hops.saturating_add(1);
-            let frame = Gossip { hops, ..onward.clone() }.encode(false);
+            let hops = gossip.hops.saturating_add(1);
+            let frame = Gossip { hops, ..gossip.clone() }.encode(false);
             eager.iter().for_each(|link| self.send_bytes(link, 0, frame.clone(), cx));
         }
-        let kept = Kept::new(onward, fresh, from, eager);
-        self.cache.keep(kept, cx.now, key, self.config.keep_bytes_max, self.config.keep_count_max);
+        let kept = Kept::new(gossip.clone(), from, eager);
+        self.cache.keep(kept, cx.now, self.config.keep_bytes_max, self.config.keep_count_max);
         if !scouts.is_empty() {
             let bytes = BroadcastMessage::Scout(vec![short]).encode();
             scouts.iter().for_each(|link| self.send_bytes(link, 3, bytes.clone(), cx));
@@ -225,23 +204,6 @@ impl Broadcast {
         {
             self.compare(want.first, short, want.since, cx.now, cx);
         }
-    }
-
-    /// Returns the key of the tree to forward on, and the broadcast with this peer appended to its
-    /// path.
-    fn onward_path(&self, gossip: &Gossip, own: bool) -> (u32, Gossip) {
-        let Keying::LastPeers(count) = self.config.keying else {
-            return (gossip.id.tag(), gossip.clone());
-        };
-        let passed = gossip.passed();
-        let mine = mix(self.me.0) as u32;
-        let path: Vec<u8> = [passed, &mine.to_le_bytes()].concat();
-        let keep = 4 * usize::from(count).min(PATH_MAX);
-        let drop = path.len().saturating_sub(keep);
-        let key = passed.chunks(4).fold(u64::from(own), |key, peer| {
-            peer.iter().fold(key, |key, byte| mix(key << 8 ^ key >> 56 ^ u64::from(*byte)))
-        });
-        (key as u32, gossip.by_path(&path[drop..]))
     }
 
     fn on_announced(
@@ -287,15 +249,11 @@ impl Broadcast {
     /// arrived had `from` pushed it.
     fn want(&mut self, from: Link, short: Short, would: Time, kind: Kind, asks: &mut Asks, cx: &mut Cx<'_>) {
         let config = &self.config;
-        let tree = match config.keying {
-            Keying::Origin => self.trees.get(short.tag),
-            Keying::LastPeers(_) => None,
-        };
+        let tree = self.trees.get(short.tag);
         let parent = tree.and_then(|tree| tree.parent);
         // No neighbour will push the broadcast if this peer has no parent, or if the parent only
         // announced it.
-        let by_tree = config.keying == Keying::Origin && config.start != Start::Shared;
-        let orphan = by_tree && (parent.is_none() || parent == Some(from));
+        let orphan = parent.is_none() || parent == Some(from);
         if let Some(want) = self.wanted.get(short) {
             want.announcers.insert(from);
             if kind != Kind::Scout {
@@ -334,9 +292,6 @@ impl Broadcast {
         }
         if at_once {
             asks.asks.push((from, !orphan, short));
-            if config.start == Start::Shared && tree.is_none() {
-                self.shared.insert(from);
-            }
         }
         if relay {
             asks.relay.push(short);
@@ -346,7 +301,7 @@ impl Broadcast {
     /// Compares a link with the parent. The parent delivered the broadcast at `came`, and `link`
     /// would have delivered it at `would`. A link that is faster often enough becomes the parent.
     fn compare(&mut self, link: Link, short: Short, would: Time, came: Time, cx: &mut Cx<'_>) {
-        if self.config.keying != Keying::Origin || would + self.config.quicker_by > came {
+        if would + self.config.quicker_by > came {
             return;
         }
         let Some(tree) = self.trees.get_mut(short.tag) else { return };
@@ -381,7 +336,6 @@ impl Broadcast {
     }
 
     fn supply(&mut self, from: Link, short: Short, graft: bool, cx: &mut Cx<'_>) -> Result<(), Refused> {
-        let key = self.cache.key(short);
         if let Some(kept) = self.cache.find(short) {
             if kept.from() == Some(from) {
                 return Err(Refused::Implausible(
@@ -391,14 +345,11 @@ impl Broadcast {
             if !kept.give(from) {
                 return Err(Refused::Flood);
             }
-            let (onward, fresh) = (kept.onward(), kept.fresh);
+            let onward = kept.onward();
             let id = onward.id;
             self.send_bytes(from, usize::from(!graft), onward.encode(!graft), cx);
             self.needs_no_announcement(from, short);
             cx.out.broadcast.push_back(BroadcastEvent::Grafted { id, link: from });
-            if graft && fresh {
-                self.shared.insert(from);
-            }
         } else if let Some(want) = self.wanted.get(short) {
             want.wanted_by.insert(from);
             return Ok(());
@@ -408,7 +359,7 @@ impl Broadcast {
             return Err(Refused::Stale);
         }
         if graft {
-            let tree = self.trees.plant(key, self.config.trees_max);
+            let tree = self.trees.plant(short.tag, self.config.trees_max);
             tree.children.insert(from);
             if tree.parent == Some(from) {
                 tree.parent = None;
@@ -419,17 +370,16 @@ impl Broadcast {
 
     fn on_prune(&mut self, from: Link, short: Short, cx: &mut Cx<'_>) -> Result<(), Refused> {
         let mut pushed = false;
-        let key = self.cache.key(short);
         let kept = self.cache.find(short).map(|kept| {
             pushed = kept.pushed.has(from);
             kept.pushed.remove(from);
-            (kept.id(), kept.fresh)
+            kept.id()
         });
-        let Some(tree) = self.trees.get_mut(key).filter(|tree| tree.children.has(from)) else {
+        let Some(tree) = self.trees.get_mut(short.tag).filter(|tree| tree.children.has(from)) else {
             // The neighbour is not a child, but it may have left the tree while a push to it was in
             // flight. In that case, still report the push as declined.
             return match kept.filter(|_| pushed) {
-                Some((id, _)) => {
+                Some(id) => {
                     cx.out.broadcast.push_back(BroadcastEvent::Declined { id, link: from });
                     Ok(())
                 }
@@ -437,10 +387,7 @@ impl Broadcast {
             };
         };
         tree.children.remove(from);
-        if let Some((id, fresh)) = kept {
-            if fresh {
-                self.shared.remove(from);
-            }
+        if let Some(id) = kept {
             cx.out.broadcast.push_back(BroadcastEvent::Declined { id, link: from });
         }
         Ok(())

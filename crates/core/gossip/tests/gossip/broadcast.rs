@@ -5,8 +5,8 @@ use bytes::Bytes;
 use proptest::prelude::*;
 use skein_gossip::Refused;
 use skein_gossip::broadcast::{
-    BroadcastConfig, BroadcastEvent, BroadcastMessage, Channel, Gossip, Have, Keying, Mark, MessageId,
-    PAYLOAD_BYTES_MAX, Short, Span, Start,
+    BroadcastConfig, BroadcastEvent, BroadcastMessage, Channel, Gossip, Have, Mark, MessageId,
+    PAYLOAD_BYTES_MAX, Short, Span,
 };
 use std::assert_matches;
 use std::collections::BTreeSet;
@@ -55,11 +55,7 @@ fn a_known_origin_reaches_everyone_once_and_as_quickly_as_a_flood() {
 
 #[test]
 fn an_origin_never_heard_of_costs_no_second_payload_and_two_links_of_time() {
-    let mut world = world_of(
-        BroadcastConfig { start: Start::Scout { eager_hops: 0 }, ..BroadcastConfig::default() },
-        300,
-        2,
-    );
+    let mut world = world_of(BroadcastConfig { eager_hops: 0, ..BroadcastConfig::default() }, 300, 2);
     let (payloads, _) = round(&mut world, &[42]);
     assert_eq!(payloads, 299);
     let seen = world.seen.values().next().unwrap();
@@ -67,12 +63,9 @@ fn an_origin_never_heard_of_costs_no_second_payload_and_two_links_of_time() {
 }
 
 #[test]
-fn every_way_to_keep_trees_delivers_to_everyone_once() {
-    let starts = [Start::Flood, Start::Shared, Start::Scout { eager_hops: 3 }];
-    let keyings = [Keying::Origin, Keying::LastPeers(3), Keying::LastPeers(4)];
-    for config in starts.iter().flat_map(|start| {
-        keyings.map(|keying| BroadcastConfig { start: *start, keying, ..BroadcastConfig::default() })
-    }) {
+fn any_number_of_eager_hops_delivers_to_everyone_once() {
+    for eager_hops in 0..=4 {
+        let config = BroadcastConfig { eager_hops, ..BroadcastConfig::default() };
         let mut world = world_of(config, 60, 3);
         round(&mut world, &[1, 2, 30, 1, 2, 59, 58, 57]);
     }
@@ -237,10 +230,6 @@ fn lies_about_our_own_broadcasts_and_about_numbers_are_refused() {
         bring(gossip(0, 1)),
         Err(Refused::Implausible("the broadcast names this peer as its origin, but this peer never sent it"))
     );
-    assert_eq!(
-        bring(gossip(3, 1).by_path(&[0; 4])),
-        Err(Refused::Implausible("the broadcast path has an unexpected length"))
-    );
     assert_eq!(bring(gossip(3, 500)), Ok(()));
     assert_eq!(
         bring(gossip(3, u32::MAX)),
@@ -249,7 +238,7 @@ fn lies_about_our_own_broadcasts_and_about_numbers_are_refused() {
     assert_eq!(bring(gossip(3, 300)), Err(Refused::Stale));
     assert_eq!(bring(gossip(3, 499)), Ok(()));
     let counters = *world.nodes[0].broadcast.counters();
-    assert_eq!((counters.implausible, counters.stale), (3, 1));
+    assert_eq!((counters.implausible, counters.stale), (2, 1));
 }
 
 #[test]
@@ -460,16 +449,10 @@ proptest! {
     fn every_broadcast_reaches_all_that_stay_connected(
         seed: u64,
         count in 2_usize..24,
-        variant in 0_usize..5,
+        eager_hops in 0_u8..=4,
         acts in prop::collection::vec(act(24), 1..60),
     ) {
-        let config = match variant {
-            0 => BroadcastConfig { start: Start::Flood, ..BroadcastConfig::default() },
-            1 => BroadcastConfig { start: Start::Shared, ..BroadcastConfig::default() },
-            2 => BroadcastConfig { start: Start::Scout { eager_hops: 0 }, ..BroadcastConfig::default() },
-            3 => BroadcastConfig { start: Start::Flood, keying: Keying::LastPeers(2), ..BroadcastConfig::default() },
-            _ => BroadcastConfig::default(),
-        };
+        let config = BroadcastConfig { eager_hops, ..BroadcastConfig::default() };
         let latency = Latency::Lognormal { median: MS * 40, sigma: 0.8 };
         let mut world = World::new(config, count, latency, seed).regular(4);
         world.who = Some(Default::default());

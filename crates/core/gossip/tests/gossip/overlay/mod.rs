@@ -1,6 +1,5 @@
 //! A small simulation of the broadcast component alone: peers, links that the test creates and
 //! cuts, and messages with latencies. A message is lost if its link is down at the time of arrival.
-#![allow(dead_code)] // each user needs only a part
 
 use bytes::Bytes;
 use rand::Rng;

@@ -534,7 +534,7 @@ mod tests {
     fn a_store_that_came_from_another_peer_may_be_ahead_of_the_log() {
         // A log position as described in `docs/format/`: entry 1613, without members.
         let place = |received: u8| {
-            let mut bytes = vec![3, received, 1];
+            let mut bytes = [&[128][..], &[0; 16], &[3, received, 1]].concat();
             [7u64, 1, 1613].iter().for_each(|number| bytes.extend(number.to_le_bytes()));
             bytes.extend([0; 5]);
             bytes::Bytes::from(bytes)

@@ -12,17 +12,7 @@
 //!              | flag u8 | log id of the membership | membership |
 //! ```
 //!
-//! Nodes are identified by replica ID. Two legacy formats can still be read. In the first, the node
-//! ID doubles as the store ID; in the second, it also doubles as the host ID:
-//!
-//! ```text
-//! kind 3:      | configs u16 | { voters u16 | node u64 … } …
-//!              | nodes u16 | { node u64 | host u64 } … |
-//! place 2:     | 2 u8 | as place 3, with a membership as in kind 3 |
-//! kind 2:      | configs u16 | { voters u16 | node u64 … } … | nodes u16 | node u64 … |
-//! old place:   | flag u8 | log id
-//!              | flag u8 | log id of the membership | membership as in kind 2 |
-//! ```
+//! Nodes are identified by replica ID.
 
 use super::membership::{Membership, StoredMembership};
 use super::types::{LeaderId, LogId, Payload, Vote};
@@ -139,41 +129,18 @@ fn get_nodes(bytes: &mut Bytes) -> io::Result<BTreeSet<u64>> {
     Ok((0..count).map(|_| bytes.get_u64_le()).collect())
 }
 
-/// What a membership record holds for each node besides its ID.
-#[derive(Clone, Copy)]
-enum MemberRecord {
-    /// No extra fields. The node ID doubles as the host ID and store ID.
-    Nothing,
-    /// The host ID. The node ID doubles as the store ID.
-    Host,
-    /// The host and the store.
-    Replica,
-}
-
-fn get_membership(bytes: &mut Bytes, record: MemberRecord) -> io::Result<Membership> {
+fn get_membership(bytes: &mut Bytes) -> io::Result<Membership> {
     need(bytes, 2, "config count")?;
     let configs = (0..bytes.get_u16_le()).map(|_| get_nodes(bytes)).collect::<io::Result<Vec<_>>>()?;
-    let of_store = |node: u64, host: u64| (node, ReplicaAddr { store: StoreId(node), host: HostId(host) });
-    let nodes: BTreeMap<u64, ReplicaAddr> = match record {
-        MemberRecord::Nothing => get_nodes(bytes)?.into_iter().map(|node| of_store(node, node)).collect(),
-        MemberRecord::Host => {
-            need(bytes, 2, "node count")?;
-            let count = bytes.get_u16_le() as usize;
-            need(bytes, count * 16, "nodes")?;
-            (0..count).map(|_| of_store(bytes.get_u64_le(), bytes.get_u64_le())).collect()
-        }
-        MemberRecord::Replica => {
-            need(bytes, 2, "node count")?;
-            let count = bytes.get_u16_le() as usize;
-            need(bytes, count * 24, "nodes")?;
-            let node = |_| {
-                let node = bytes.get_u64_le();
-                let host = HostId(bytes.get_u64_le());
-                (node, ReplicaAddr { host, store: StoreId(bytes.get_u64_le()) })
-            };
-            (0..count).map(node).collect()
-        }
+    need(bytes, 2, "node count")?;
+    let count = bytes.get_u16_le() as usize;
+    need(bytes, count * 24, "nodes")?;
+    let node = |_| {
+        let node = bytes.get_u64_le();
+        let host = HostId(bytes.get_u64_le());
+        (node, ReplicaAddr { host, store: StoreId(bytes.get_u64_le()) })
     };
+    let nodes: BTreeMap<u64, ReplicaAddr> = (0..count).map(node).collect();
     if configs.is_empty() {
         return Ok(Membership::default());
     }
@@ -209,13 +176,8 @@ pub(crate) fn decode_entry(mut bytes: Bytes) -> io::Result<(LeaderId, Payload)> 
     let payload = match bytes.get_u8() {
         0 if bytes.is_empty() => Payload::Blank,
         1 => Payload::Command(bytes),
-        kind @ 2..=4 => {
-            let record = match kind {
-                2 => MemberRecord::Nothing,
-                3 => MemberRecord::Host,
-                _ => MemberRecord::Replica,
-            };
-            let membership = get_membership(&mut bytes, record)?;
+        4 => {
+            let membership = get_membership(&mut bytes)?;
             if !bytes.is_empty() {
                 return Err(malformed("membership"));
             }
@@ -282,8 +244,6 @@ impl Place {
 }
 
 const PLACE_VERSION: u8 = 3;
-/// The format version of applied states in which a node ID is also its store ID.
-const PLACE_OF_STORES: u8 = 2;
 
 pub(crate) fn encode_place(place: &Place) -> Bytes {
     let mut out = BytesMut::with_capacity(160);
@@ -297,22 +257,17 @@ pub(crate) fn encode_place(place: &Place) -> Bytes {
 
 pub(crate) fn decode_place(mut bytes: Bytes) -> io::Result<Place> {
     need(&bytes, 2, "version")?;
-    let record = match bytes[0] {
-        PLACE_VERSION => MemberRecord::Replica,
-        PLACE_OF_STORES => MemberRecord::Host,
-        _ => MemberRecord::Nothing,
-    };
-    let origin = match (record, bytes[1]) {
-        (MemberRecord::Nothing, _) | (_, 0) => Origin::Applied,
-        (_, 1) => Origin::Received,
+    if bytes.get_u8() != PLACE_VERSION {
+        return Err(malformed("version"));
+    }
+    let origin = match bytes.get_u8() {
+        0 => Origin::Applied,
+        1 => Origin::Received,
         _ => return Err(malformed("origin")),
     };
-    if !matches!(record, MemberRecord::Nothing) {
-        bytes.advance(2);
-    }
     let last = get_optional_log_id(&mut bytes)?;
     let at = get_optional_log_id(&mut bytes)?;
-    let membership = get_membership(&mut bytes, record)?;
+    let membership = get_membership(&mut bytes)?;
     if !bytes.is_empty() {
         return Err(malformed("end"));
     }
@@ -432,58 +387,5 @@ mod tests {
             let bytes = Bytes::from(bytes);
             let _ = (decode_entry(bytes.clone()), decode_vote(bytes.clone()), decode_log_id(bytes.clone()), decode_place(bytes));
         }
-    }
-
-    #[test]
-    fn what_was_written_while_a_node_was_a_store_is_read_with_each_node_as_its_own_store() {
-        let replica = ReplicaAddr { host: HostId(3), store: StoreId(7) };
-        let membership = Membership::of(BTreeMap::from([(7, replica)]));
-        let mut old = BytesMut::new();
-        for word in [1u16, 1] {
-            old.put_u16_le(word);
-        }
-        old.put_u64_le(7);
-        old.put_u16_le(1);
-        old.put_u64_le(7);
-        old.put_u64_le(3);
-        let mut entry = BytesMut::new();
-        put_leader(&mut entry, &LeaderId { term: 1, node: 7 });
-        entry.put_u8(3);
-        entry.put_slice(&old);
-        assert_eq!(decode_entry(entry.freeze()).unwrap().1, Payload::Membership(membership.clone()));
-        for (origin, byte) in [(Origin::Applied, 0), (Origin::Received, 1)] {
-            let mut place = BytesMut::from(&[2, byte][..]);
-            put_optional_log_id(&mut place, Some(&log_id(1, 7, 9)));
-            put_optional_log_id(&mut place, Some(&log_id(1, 7, 4)));
-            place.put_slice(&old);
-            let place = decode_place(place.freeze()).unwrap();
-            let expected = StoredMembership { at: Some(log_id(1, 7, 4)), membership: membership.clone() };
-            assert_eq!((place.origin, place.membership), (origin, expected));
-        }
-    }
-
-    #[test]
-    fn what_a_database_of_one_wrote_is_read_with_each_node_as_its_own_host() {
-        let membership =
-            Membership::of(BTreeMap::from([(7, ReplicaAddr { host: HostId(7), store: StoreId(7) })]));
-        let mut old = BytesMut::new();
-        for word in [1u16, 1] {
-            old.put_u16_le(word);
-        }
-        old.put_u64_le(7);
-        old.put_u16_le(1);
-        old.put_u64_le(7);
-        let mut entry = BytesMut::new();
-        put_leader(&mut entry, &LeaderId { term: 1, node: 7 });
-        entry.put_u8(2);
-        entry.put_slice(&old);
-        assert_eq!(decode_entry(entry.freeze()).unwrap().1, Payload::Membership(membership.clone()));
-        let mut place = BytesMut::new();
-        put_optional_log_id(&mut place, Some(&log_id(1, 7, 9)));
-        put_optional_log_id(&mut place, Some(&log_id(1, 7, 4)));
-        place.put_slice(&old);
-        let place = decode_place(place.freeze()).unwrap();
-        let stored = StoredMembership { at: Some(log_id(1, 7, 4)), membership };
-        assert_eq!(place, Place { origin: Origin::Applied, last: Some(log_id(1, 7, 9)), membership: stored });
     }
 }

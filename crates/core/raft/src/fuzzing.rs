@@ -19,7 +19,6 @@ use std::io;
 pub fn raft_records(bytes: &[u8]) {
     let bytes = Bytes::copy_from_slice(bytes);
     if let Ok(entry) = LogEntry::decode(7, bytes.clone()) {
-        // Re-encoding a record from an older format may make it longer.
         let again = LogEntry::new(entry.id, entry.payload.clone());
         assert_eq!(LogEntry::decode(7, again.bytes().clone()).ok(), Some(again));
     }

@@ -58,8 +58,7 @@ struct TopologyBody {
     atlas_version: u64,
     cohorts: Vec<Cohort>,
     peers: Vec<Reach>,
-    /// The table IDs, keyed by name. Older releases omit this field.
-    #[serde(default)]
+    /// The table IDs, keyed by name.
     tables: BTreeMap<String, TableId>,
 }
 

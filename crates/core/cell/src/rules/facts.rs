@@ -34,8 +34,7 @@ pub(crate) mod fact {
     /// The free bytes on the peer's drive, stored as a number so that queries can compare it.
     pub(crate) const DISK_FREE: &str = "disk.free";
     /// "1" while the peer is unfit to lead because its disk is full, hung, failed or much slower
-    /// than other peers' disks. Earlier builds interpret this only as a full disk, but react in the
-    /// same way.
+    /// than other peers' disks.
     pub(crate) const BAD_DISK: &str = "disk.full";
     /// "1" while the peer's wall clock is skewed.
     pub(crate) const CLOCK_OFF: &str = "clock.off";

@@ -29,26 +29,17 @@ impl Beginning<'_> {
     /// Returns the replica's ID, first recording it if the replica is new.
     pub(crate) async fn begin(self) -> Result<ReplicaId, RequestError> {
         let (drives, group) = (self.drives.clone(), self.group);
-        let (replica_id, kept) =
-            on_drives(move || Ok((drives.replica_record(group)?, drives.groups()?.contains(&group)))).await?;
-        let replica_id = match replica_id {
+        let replica_id = match on_drives(move || drives.replica_record(group)).await? {
             Some(ReplicaRecord::Exists(replica_id)) => return Ok(replica_id),
             Some(ReplicaRecord::Removed) => {
                 remove_replica(self.drives.clone(), group, self.log).await?;
                 self.drawn
             }
-            // The replica uses the older format, in which the store determines the ID.
-            None if kept || self.is_in_log() => ReplicaId::of_store(self.store),
             None if self.founder => ReplicaId::of_store(self.store),
             None => self.drawn,
         };
         record_replica(self.drives.clone(), group, replica_id).await?;
         Ok(replica_id)
-    }
-
-    fn is_in_log(&self) -> bool {
-        let state = self.log.state();
-        state.vote.is_some() || state.purged.is_some() || state.last.is_some()
     }
 }
 

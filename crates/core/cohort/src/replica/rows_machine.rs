@@ -41,8 +41,7 @@ const JOINED_BYTES_MAX: usize = 32 << 10;
 /// | 128 u8 | proposer u64 | sequence u64 | the group's place |
 /// ```
 ///
-/// Integers are little-endian; see `docs/format/records.md`. Applied states without the header come
-/// from an older format and can still be read. The group's own encoding never begins with 128.
+/// Integers are little-endian; see `docs/format/records.md`.
 pub(crate) struct RowsMachine {
     /// Identifies the entries proposed by this process run.
     run: u64,
@@ -61,7 +60,7 @@ struct Progress {
     term: u64,
 }
 
-/// The first byte of an applied state with a header.
+/// The first byte of an applied state.
 const HEAD: u8 = 128;
 const HEAD_BYTES: usize = 17;
 
@@ -76,11 +75,8 @@ fn with_head(counted: Predecessor, place: &[u8]) -> Bytes {
 
 /// Splits a stored applied state into the last entry that took effect and the group's own state.
 fn split_head(mut stored: Bytes) -> Result<(Predecessor, Bytes), MachineError> {
-    if stored.first() != Some(&HEAD) {
-        return Ok((Predecessor::default(), stored));
-    }
-    if stored.len() < HEAD_BYTES {
-        return Err(MachineError::Damaged("the store's position in the log is truncated".into()));
+    if stored.len() < HEAD_BYTES || stored[0] != HEAD {
+        return Err(MachineError::Damaged("the store's position in the log has no valid header".into()));
     }
     stored.advance(1);
     let (proposer, sequence) = (stored.get_u64_le(), stored.get_u64_le());

@@ -8,11 +8,6 @@ use bytes::{BufMut, Bytes, BytesMut};
 use skein_model::{Origin, PatchFault, TableId, Ttl, TxClock, TxId, Value, VersionInfo};
 
 /// The format version of the key and value encodings, stored in `Meta`.
-///
-/// Format 2 added undecided transactions to `Meta`, and abandoned attempts to `Tx`. Format 3 added
-/// row ownership. Format 4 added authors and expiring values. Format 5 added table states, format 6
-/// origins, format 7 compressed and large values, and format 8 TTL deadlines. Stores in earlier
-/// formats remain valid without migration.
 pub const ROWS_FORMAT: u32 = 8;
 
 const STAMP_BYTES: usize = 8;

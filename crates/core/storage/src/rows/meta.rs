@@ -33,7 +33,7 @@ const TABLE: &[u8] = b"table/";
 const UNDECIDED: &[u8] = b"undecided/";
 
 /// Reads all state in `Meta`. Also returns whether the next batch must write the format version,
-/// because the store is empty or uses an earlier format.
+/// because the store is empty.
 pub(super) fn load(view: &dyn View) -> Result<(MetaState, bool), RowsError> {
     let mut meta =
         MetaState { applied: None, ceiling: TxClock::ZERO, horizons: Horizons::default(), ownership: None };
@@ -45,7 +45,7 @@ pub(super) fn load(view: &dyn View) -> Result<(MetaState, bool), RowsError> {
     // The format is checked first, so that a newer one is not reported as corruption.
     if let Some((_, value)) = entries.iter().find(|(key, _)| key == FORMAT) {
         let found = u32::from_le_bytes(value[..].try_into().map_err(|_| damaged(FORMAT))?);
-        if ROWS_FORMAT < found {
+        if found != ROWS_FORMAT {
             return Err(EngineError::UnsupportedFormat {
                 what: "the store".to_owned(),
                 found,
@@ -53,8 +53,7 @@ pub(super) fn load(view: &dyn View) -> Result<(MetaState, bool), RowsError> {
             }
             .into());
         }
-        // The next batch upgrades an older store to the current format version.
-        fresh = found != ROWS_FORMAT;
+        fresh = false;
     }
     for (key, value) in entries {
         match &key[..] {

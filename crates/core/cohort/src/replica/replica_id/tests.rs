@@ -38,19 +38,6 @@ async fn a_founder_goes_by_its_directory_and_whoever_comes_later_by_what_was_dra
 }
 
 #[tokio::test]
-async fn who_was_here_before_lives_were_noted_goes_by_its_directory_also_if_only_its_vote_is_left() {
-    let drives = MemDrives::new();
-    let log = log_of(&drives);
-    drives.open(GROUP).unwrap();
-    assert_eq!(begin(&drives, &log.group(3), false, 5).await, ReplicaId(77));
-
-    let drives = MemDrives::new();
-    let log = log_of(&drives);
-    vote(&log.group(3)).await;
-    assert_eq!(begin(&drives, &log.group(3), false, 5).await, ReplicaId(77));
-}
-
-#[tokio::test]
 async fn a_replica_that_was_given_up_comes_back_as_another_one_also_where_it_founded_the_group() {
     let drives = MemDrives::new();
     let log = log_of(&drives);

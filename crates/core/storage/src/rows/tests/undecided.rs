@@ -64,16 +64,3 @@ fn what_is_undecided_counts_in_the_digest_and_travels_with_the_store() {
     assert_eq!(kept(&copy), kept(&rows));
     assert_eq!(copy.digest().unwrap(), with);
 }
-
-#[test]
-fn a_store_of_format_1_is_taken_over_and_is_of_the_present_format_after_the_next_batch() {
-    let engine: Arc<dyn Engine> = Arc::new(MemEngine::new());
-    let mut batch = crate::engine::WriteBatch::new();
-    batch.push(Keyspace::Meta, Bytes::from_static(b"format"), Bytes::copy_from_slice(&1u32.to_le_bytes()));
-    engine.write(batch, 1).unwrap();
-    let rows = Rows::open(engine.clone()).unwrap();
-    keep(&rows, 2, &[(0, Some("zero"))]);
-    let format = engine.get(Keyspace::Meta, b"format").unwrap();
-    assert_eq!(format, Some(Bytes::copy_from_slice(&ROWS_FORMAT.to_le_bytes())));
-    assert_eq!(kept(&Rows::open(engine).unwrap()), kept(&rows));
-}

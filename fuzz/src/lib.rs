@@ -39,7 +39,7 @@ use std::str::from_utf8;
 pub type Target = fn(&[u8]);
 
 /// All targets by name. Each target's seed directory has the same name.
-pub const TARGETS: [(&str, Target); 31] = [
+pub const TARGETS: [(&str, Target); 32] = [
     ("schema", schema),
     ("access", access),
     ("atlas", atlas),
@@ -71,6 +71,7 @@ pub const TARGETS: [(&str, Target); 31] = [
     ("backup", backup),
     ("apps", apps),
     ("etcd", etcd),
+    ("geo", geo),
 ];
 
 /// Parses a schema. It must either round-trip or produce printable errors.
@@ -286,6 +287,11 @@ pub fn apps(data: &[u8]) {
 /// Requests of the etcd API, as protobuf and as JSON.
 pub fn etcd(data: &[u8]) {
     skein_etcd::fuzzing::requests(data);
+}
+
+/// Messages between the cells of a replication group.
+pub fn geo(data: &[u8]) {
+    skein_geo::fuzzing::messages(data);
 }
 
 /// Fuzzes messages between Raft replicas, including snapshot chunks.

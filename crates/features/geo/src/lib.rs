@@ -7,6 +7,8 @@
 #![forbid(unsafe_code)]
 
 mod api;
+#[doc(hidden)]
+pub mod fuzzing;
 mod rules;
 mod runtime;
 

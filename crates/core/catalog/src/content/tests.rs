@@ -394,13 +394,18 @@ proptest! {
     }
 
     #[test]
-    fn any_bytes_are_a_request_or_refused(mut bytes in prop::collection::vec(any::<u8>(), 0..200)) {
-        let _ = Request::decode(&bytes);
-        if let Some(first) = bytes.first_mut() {
-            *first = 1;
-            let _ = Request::decode(&bytes);
-            let _ = postcard::from_bytes::<Content>(&bytes);
+    fn a_damaged_request_is_malformed_or_round_trips(
+        command in any_command(), at in any::<prop::sample::Index>(), noise in prop::collection::vec(any::<u8>(), 1..40),
+    ) {
+        let mut bytes = Request { id: 1, after: 2, again: false, by: None, command }.encode().unwrap();
+        // The version byte stays, so that the input reaches the decoder.
+        let at = 1 + at.index(bytes.len() - 1);
+        bytes.splice(at..=at, noise);
+        match Request::decode(&bytes) {
+            Ok(request) => prop_assert_eq!(Request::decode(&request.encode().unwrap()).unwrap(), request),
+            Err(fault) => prop_assert!(matches!(fault, crate::RequestFault::Malformed(_)), "{fault}"),
         }
+        let _ = postcard::from_bytes::<Content>(&bytes[1..]);
     }
 }
 

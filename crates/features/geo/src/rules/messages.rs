@@ -28,7 +28,7 @@ use std::io::Read;
 /// The protocol version, sent as the first byte of each message. It changes whenever the message
 /// layout does. A request in an unknown version gets an error in this version, which tells a later
 /// release what to fall back to.
-const VERSION: u8 = 5;
+pub(crate) const VERSION: u8 = 5;
 /// Messages smaller than this are not compressed.
 const COMPRESSED_BYTES_MIN: usize = 1 << 10;
 /// The maximum uncompressed response size.

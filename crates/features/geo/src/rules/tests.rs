@@ -2,7 +2,7 @@ use super::copies::{Arrival, Receipt};
 use super::coverage::{Coverage, Gaps};
 use super::full_sync::{RangeSync, RowHead, SyncAction, TombstonesAfter};
 use super::intervals::{INTERVALS_MAX, IntervalBuilder, IntervalLength, ROWS_MAX};
-use super::messages::{Copied, LinkRequest, LinkResponse, pack, unpack};
+use super::messages::{Copied, LinkRequest, LinkResponse, Question, pack, unpack};
 use proptest::prelude::*;
 use skein_api::geo::document::{GeoDocument, GeoMember, SharedTable};
 use skein_catalog::geo::group::{GeoGroup, WriterChange};
@@ -326,8 +326,17 @@ fn a_row_is_missing_because_it_was_deleted_only_if_the_watermark_covers_it() {
 
 proptest! {
     #[test]
-    fn any_bytes_are_a_request_or_an_error(kind in 0..3u8, bytes: Vec<u8>) {
-        let _ = unpack::<LinkRequest>(&[&[1, kind], &bytes[..]].concat(), 1 << 10);
+    fn a_damaged_request_is_malformed_or_round_trips(at: prop::sample::Index, noise in prop::collection::vec(any::<u8>(), 1..40)) {
+        let question = Question::Keys { at: Some(TxClock(5)), rows: vec![(ORDERS, "key".into())] };
+        let request = LinkRequest { from: CellId(1), to: CellId(2), layout: 3, known: [4, 5], question };
+        let mut bytes = pack(&request).to_vec();
+        // The two bytes of the header stay, so that the input reaches the decoder.
+        let at = 2 + at.index(bytes.len() - 2);
+        bytes.splice(at..=at, noise);
+        match unpack::<LinkRequest>(&bytes, 1 << 10) {
+            Ok(request) => prop_assert_eq!(unpack(&pack(&request), 1 << 10), Ok(request)),
+            Err(error) => prop_assert!(!error.contains("protocol version"), "{error}"),
+        }
     }
 }
 

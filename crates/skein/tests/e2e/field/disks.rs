@@ -262,6 +262,10 @@ fn all_leaders_stay_when_all_disks_are_slow() {
         cell.peers.iter().for_each(|peer| cell.spoil(peer, 200));
         thread::sleep(Duration::from_secs(4));
     });
+    // The disks are still slow, so the fault was in effect.
+    let began = Instant::now();
+    cell.peers[0].put("/table/0x1?key=0", "2");
+    assert!(Duration::from_millis(200) <= began.elapsed());
     let after = cell.peers.iter().map(|peer| peer.server.metric("skein_handovers_total")).sum::<f64>();
     assert_eq!(before, after, "{}", cell.peers[0].status()["alerts"]);
 }

@@ -141,10 +141,10 @@ impl Server {
         });
     }
 
-    /// Whether `skein status` reports that the cell uses the formats of the next release.
-    pub fn is_finalized(&self) -> bool {
+    /// Whether `skein status` reports that the cell uses the formats of this version.
+    pub fn has_cell_version(&self, version: skein_model::version::CellVersion) -> bool {
         let status = said(&run(&["status", "--url", &self.admin_url()]));
-        status.contains(&format!("\ncell version {}", skein_model::version::next::VERSION))
+        status.contains(&format!("\ncell version {version}"))
     }
 
     /// Waits until this peer raises the given alert.

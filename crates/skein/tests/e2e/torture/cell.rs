@@ -5,13 +5,13 @@ use crate::support::nets::Nets;
 use crate::support::peers::{Ground, HOSTS};
 use crate::support::start::own_loopback;
 use crate::support::wire::ask;
-use crate::support::{Server, Stop, next_release, said, within, without_settings};
+use crate::support::{Server, Stop, said, skein, within, without_settings};
 use crate::torture::kill::settle;
 use crate::torture::ledger::Ledger;
 use crate::torture::load::{Client, Load, SCHEMA, assert_healthy};
 use crate::torture::rng::{Rng, number_from_environment};
 use rustix::process::Signal;
-use skein_model::version::next;
+use skein_model::version::{CellVersion, next};
 use skein_testkit::or_skip;
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
@@ -35,6 +35,8 @@ struct Cell {
     ports: Vec<[u16; 3]>,
     /// The binary that the peers run unless they are upgraded.
     binary: PathBuf,
+    /// The cell version that follows that of `binary`.
+    upgrade_to: CellVersion,
     is_upgraded: [bool; PEERS],
     peers: Vec<Option<Server>>,
 }
@@ -71,7 +73,8 @@ impl Cell {
             .collect();
         let peers = (0..PEERS).map(|_| None).collect();
         let (ground, binary, is_upgraded) = (Ground::new(), binary.to_owned(), [false; PEERS]);
-        let mut cell = Cell { ground, nets, loopback, ports, binary, is_upgraded, peers };
+        let upgrade_to = CellVersion(cell_version_of(&binary).0 + 1);
+        let mut cell = Cell { ground, nets, loopback, ports, binary, upgrade_to, is_upgraded, peers };
         for peer in 0..PEERS {
             cell.boot(peer);
         }
@@ -125,11 +128,16 @@ impl Cell {
             None => Command::new("env"),
         });
         match self.is_upgraded[peer] {
-            true => command.arg(UNDER_TEST).env(next::VARIABLE, "1"),
+            true => command.arg(UNDER_TEST).envs(self.upgraded_environment()),
             false => command.arg(&self.binary),
         };
         let server = self.ground.start_as(command, HOSTS[peer], None, &flags).server;
         self.peers[peer] = Some(server);
+    }
+
+    /// Makes the binary under test act as the next release, unless it is already newer than `binary`.
+    fn upgraded_environment(&self) -> Option<(&str, &str)> {
+        (self.upgrade_to == next::VERSION).then_some((next::VARIABLE, "1"))
     }
 
     /// Waits until this peer serves rows.
@@ -162,7 +170,7 @@ impl Cell {
             }
             Fault::Finalize => {
                 self.boot(peer);
-                within(|| self.server(peer).is_finalized().then_some(()));
+                within(|| self.server(peer).has_cell_version(self.upgrade_to).then_some(()));
             }
             Fault::Pause => self.server(peer).signal(Signal::CONT),
             Fault::CutOff => self.nets.as_ref().unwrap().cut(peer, false),
@@ -180,6 +188,13 @@ impl Cell {
             _ => Fault::Deaf((peer + 1 + rng.below(PEERS as u64 - 1) as usize) % PEERS),
         }
     }
+}
+
+/// The newest cell version that a binary supports, which is the start of its release number.
+fn cell_version_of(binary: &Path) -> CellVersion {
+    let printed = said(&Command::new(binary).arg("--version").output().unwrap());
+    let release = printed.split_whitespace().nth(1).unwrap();
+    release.rsplit_once('.').unwrap().0.parse().unwrap()
 }
 
 /// One round of a test: a fault and its peer, or `None` for a random choice.
@@ -249,7 +264,9 @@ fn torture(cohorts: usize, default_seed: u64, binary: &str, rounds: &[Round]) {
         assert!(!complaints.contains("panicked"), "{complaints}");
         server.stop();
         if cell.is_upgraded[peer] {
-            let [old, new] = [Command::new(binary), next_release()]
+            let mut upgraded = skein();
+            upgraded.envs(cell.upgraded_environment());
+            let [old, new] = [Command::new(binary), upgraded]
                 .map(|mut it| it.arg("doctor").arg(cell.dir(peer)).output().unwrap());
             assert_eq!(
                 [old.status.code(), new.status.code()],

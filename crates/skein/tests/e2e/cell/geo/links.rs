@@ -94,9 +94,9 @@ fn adjacent_releases_replicate_and_switch_over_before_and_after_finalisation() {
 
     let ams = world.server("ams");
     ams.finalize_upgrade();
-    eventually("ams uses the new formats", || ams.is_finalized());
+    eventually("ams uses the new formats", || ams.has_cell_version(skein_model::version::next::VERSION));
     exchange(&world, "finalised");
-    assert!(!world.server("osl").is_finalized());
+    assert!(!world.server("osl").has_cell_version(skein_model::version::next::VERSION));
     world.become_equal();
 }
 

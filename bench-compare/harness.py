@@ -13,7 +13,7 @@ import urllib.request
 
 HERE = os.path.dirname(os.path.abspath(__file__))
 ROOT = os.path.dirname(HERE)
-SKEIN = os.environ.get("SKEIN") or os.path.join(ROOT, "target/dist/skein")
+SKEIN = os.environ.get("SKEIN") or os.path.join(ROOT, "target/release/skein")
 TOOLS = os.environ.get("SKEIN_TOOLS") or SKEIN + "-tools"
 SECONDS = os.environ.get("SECONDS_EACH", "3")
 DATA = os.environ.get("DATA") or os.path.join(HERE, "target/curves")
@@ -44,7 +44,7 @@ def until(what, done, patience=60):
 
 def build():
     if "SKEIN" not in os.environ:
-        command = "cargo build --profile dist --quiet -p skein -p skein-tools"
+        command = "cargo build --release --quiet -p skein -p skein-tools"
         subprocess.run(command.split(), cwd=ROOT, check=True)
 
 

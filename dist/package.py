@@ -104,7 +104,7 @@ class Binary:
         names = PROCESSORS.get(int.from_bytes(header[18:], "little"))
         if header[:4] != b"\x7fELF" or not names:
             fail(f"cannot package {source}", "it is not a Linux binary for x86-64 or 64-bit Arm",
-                 "build one with cargo build --profile dist")
+                 "build one with cargo build --release")
         path = work / names[0] / "skein"
         if path.exists():
             fail(f"cannot package {source}", f"it is the second binary for {names[0]}", "pass one binary per architecture")
@@ -376,10 +376,10 @@ def launcher(program):
 
 
 def compile_server():
-    command = ["cargo", "build", "--profile=dist", "--locked", "--package=skein", f"--target-dir={TARGET}"]
+    command = ["cargo", "build", "--release", "--locked", "--package=skein", f"--target-dir={TARGET}"]
     if subprocess.run(command, cwd=ROOT, check=False).returncode != 0:
         fail("cannot compile the server", "cargo failed", "fix the error above and try again")
-    return TARGET / "dist/skein"
+    return TARGET / "release/skein"
 
 
 def main():

@@ -35,20 +35,20 @@ jobs:
       - name: Compile
         run: |
           rustup default "$(sed -n 's/^rust-version = "\(.*\)"/\1/p' Cargo.toml)"
-          cargo build --profile dist --locked
+          cargo build --release --locked
       - name: Write and read a row
         run: |
-          target/dist/skein serve --solo --init "$RUNNER_TEMP/db" &
+          target/release/skein serve --solo --init "$RUNNER_TEMP/db" &
           curl -fsS --retry 30 --retry-delay 1 --retry-all-errors -X PUT -d 42 '127.0.0.1:7070/table/1?key=a'
           test "$(curl -fsS '127.0.0.1:7070/table/1?key=a')" = 42
           kill $! && wait $!
       - name: Open the golden data
         if: runner.os == 'Linux'
-        run: crates/skein/tests/golden/run.py check target/dist/skein
+        run: crates/skein/tests/golden/run.py check target/release/skein
       - uses: actions/upload-artifact@v4
         with:
           name: ${{ matrix.platform }}
-          path: target/dist/skein
+          path: target/release/skein
           if-no-files-found: error
 
   package:

@@ -3,8 +3,7 @@
 //! The allocator is mimalloc, with which a request uses about an eighth less CPU time than with the
 //! system allocator. jemalloc saves a little more, but building it requires `make`.
 //!
-//! This is a separate crate because the release profile does not optimise the `skein` crate, and
-//! every allocation passes through the crate that declares the allocator.
+//! This is a separate crate so that the server and the benchmarks use the same allocator.
 
 #![forbid(unsafe_code)]
 

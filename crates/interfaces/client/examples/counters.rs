@@ -1,7 +1,7 @@
 //! Compares counter implementations with 64 clients: writes to many rows, atomic adds to one row,
 //! and conditional read-modify-write of one row. Prints the rates and their ratios.
 //!
-//! `cargo run --profile dist --example counters -- http://127.0.0.1:7070`
+//! `cargo run --release --example counters -- http://127.0.0.1:7070`
 
 use skein_client::{Client, Config, Error, Table, json};
 use std::time::{Duration, Instant};

@@ -185,16 +185,13 @@ fn a_crate_has_at_most_one_integration_test_binary() {
 }
 
 #[test]
-fn the_dist_profile_optimises_every_crate() {
+fn the_release_profile_optimises_all_but_ten_libraries() {
     let manifest = std::fs::read_to_string(repository().join("Cargo.toml")).unwrap();
-    let profiles = &toml::from_str::<serde_json::Value>(&manifest).unwrap()["profile"];
-    assert_eq!(profiles["dist"]["opt-level"], 3);
-    // The derived profile inherits per-crate settings, which take precedence over its own
-    // optimisation level.
-    for (name, settings) in profiles["release"]["package"].as_object().unwrap() {
-        let in_dist = &profiles["dist"]["package"][name];
-        assert!(settings["opt-level"] == 3 || in_dist["opt-level"] == 3, "{name}");
-    }
+    let release = &toml::from_str::<serde_json::Value>(&manifest).unwrap()["profile"]["release"];
+    assert!(release["opt-level"].is_null(), "Cargo's default is level 3");
+    let overrides = Vec::from_iter(release["package"].as_object().unwrap().keys());
+    assert!(overrides.len() <= 10, "{overrides:?}");
+    assert!(!overrides.iter().any(|name| name.starts_with("skein") || *name == "*"), "{overrides:?}");
 }
 
 #[test]

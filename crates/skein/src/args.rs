@@ -53,7 +53,7 @@ pub enum Command {
     #[command(after_help = "Example:\n  skein delete airports OSL")]
     Delete(DeleteArgs),
     /// List the rows of a table, by key prefix or by index
-    #[command(alias = "query", after_help = rows::SCAN_HELP)]
+    #[command(visible_alias = "query", after_help = rows::SCAN_HELP)]
     Scan(rows::ScanArgs),
     /// List the versions of a row and their authors, newest first
     #[command(after_help = "Example:\n  skein history airports OSL --limit 10")]
@@ -129,7 +129,7 @@ pub enum Command {
     Doctor(DoctorArgs),
     /// Query node attributes, such as free disk space, across all peers
     #[command(after_help = skein_cli::gossip::HELP)]
-    #[command(name = "gossip", alias = "flock")]
+    #[command(name = "gossip")]
     Gossip(skein_cli::gossip::GossipArgs),
     /// Print a shell completion script
     #[command(after_help = tools::COMPLETIONS_HELP)]
@@ -149,8 +149,7 @@ pub struct DoctorArgs {
     pub json: bool,
 }
 
-/// Translates older syntax that clap aliases cannot express: TreodeDB's single-dash flags, such as
-/// `-init -httpAddr=:7070`, and `--table` where the table is now a positional argument.
+/// Translates TreodeDB's single-dash flags, such as `-init -httpAddr=:7070`.
 pub fn modern_spelling(words: impl IntoIterator<Item = OsString>) -> Vec<OsString> {
     const SPELLINGS: [(&str, &str); 13] = [
         ("-solo", "--solo"),
@@ -192,28 +191,7 @@ pub fn modern_spelling(words: impl IntoIterator<Item = OsString>) -> Vec<OsStrin
             None => {}
         }
     }
-    make_table_positional(&mut words);
     words
-}
-
-/// Rewrites `--table NAME` for the commands that now take the table as their first argument. clap
-/// cannot declare a flag as an alias of a positional argument.
-fn make_table_positional(words: &mut Vec<OsString>) {
-    if !matches!(words.get(1).and_then(|word| word.to_str()), Some("import" | "export" | "rewind")) {
-        return;
-    }
-    let end = words.iter().position(|word| word == "--").unwrap_or(words.len());
-    let is_flag = |word: &OsString| word.to_str().is_some_and(|it| it.split('=').next() == Some("--table"));
-    let Some(at) = words[..end].iter().position(is_flag) else { return };
-    let inline = words[at].to_str().and_then(|it| it.strip_prefix("--table=")).map(OsString::from);
-    let has_value = words.get(at + 1).is_some_and(|it| !it.to_string_lossy().starts_with('-'));
-    let table = match inline {
-        Some(table) => table,
-        None if has_value => words.remove(at + 1),
-        None => return,
-    };
-    words.remove(at);
-    words.insert(2, table);
 }
 
 #[cfg(test)]

@@ -95,8 +95,7 @@ fn tables_at_admin_port() -> Vec<CompletionCandidate> {
 }
 
 fn tables_at_row_port() -> Vec<CompletionCandidate> {
-    let topology =
-        ask(url(&["--url"], "SKEIN_URL", "127.0.0.1:7070").parse().ok(), "/flock").unwrap_or_default();
+    let topology = ask(url("SKEIN_URL", "127.0.0.1:7070").parse().ok(), "/flock").unwrap_or_default();
     let topology: Value = serde_json::from_slice(&topology).unwrap_or_default();
     topology["tables"]
         .as_object()
@@ -107,15 +106,15 @@ fn tables_at_row_port() -> Vec<CompletionCandidate> {
 }
 
 fn ask_admin_port(path: &str) -> Option<bytes::Bytes> {
-    let url = url(&["--admin-url", "--url"], admin_url_variable(), "127.0.0.1:9990");
+    let url = url(admin_url_variable(), "127.0.0.1:9990");
     ask(url.parse().ok().map(Target::for_admin), path)
 }
 
 /// The server URL that the command would use, taken from the command line being completed or from
 /// the environment.
-fn url(flags: &[&str], variable: &str, default: &str) -> String {
+fn url(variable: &str, default: &str) -> String {
     let words: Vec<String> = std::env::args_os().map(|word| word.to_string_lossy().into_owned()).collect();
-    let given = flags.iter().find_map(|flag| value_after(&words, flag));
+    let given = value_after(&words, "--url");
     given.or_else(|| std::env::var(variable).ok()).unwrap_or_else(|| default.to_owned())
 }
 

@@ -60,7 +60,7 @@ pub struct Config {
     pub peer_addr: Option<String>,
     /// The peer address advertised to other peers. Default: `peer_addr` or, if that is a wildcard
     /// address, one of this machine's addresses.
-    #[serde(rename = "advertise_peer_addr", alias = "share_peer_addr")]
+    #[serde(rename = "advertise_peer_addr")]
     pub share_peer_addr: Option<String>,
     /// Seed peers, each given as `ID=host:port`.
     pub hail: Vec<String>,
@@ -88,11 +88,11 @@ pub struct Config {
     pub http_tls_client_ca: Option<PathBuf>,
     /// The advertised address for `http_addr`. Default: `http_addr`, using the machine's hostname
     /// for `:port`.
-    #[serde(rename = "advertise_http_addr", alias = "share_http_addr")]
+    #[serde(rename = "advertise_http_addr")]
     pub share_http_addr: Option<String>,
     /// The advertised address for `admin_addr`. Default: `admin_addr`, using the machine's hostname
     /// for `:port`.
-    #[serde(rename = "advertise_admin_addr", alias = "share_admin_addr")]
+    #[serde(rename = "advertise_admin_addr")]
     pub share_admin_addr: Option<String>,
     /// How long a request waits for a quorum.
     pub request_timeout: Span,

@@ -139,8 +139,7 @@ pub struct Settings {
     pub peer_addr: Option<String>,
     /// Address advertised to other peers [default: --peer-addr; for ":port", the local address that
     /// is used to reach the seed peers]
-    #[arg(long = "advertise-peer-addr", alias = "share-peer-addr", value_name = "ADDR",
-        env = renamed_variable("SKEIN_ADVERTISE_PEER_ADDR", "SKEIN_SHARE_PEER_ADDR"))]
+    #[arg(long = "advertise-peer-addr", value_name = "ADDR", env = "SKEIN_ADVERTISE_PEER_ADDR")]
     pub share_peer_addr: Option<String>,
     /// Seed peers to contact first, as HOST:PORT or ID=HOST:PORT
     ///
@@ -185,13 +184,11 @@ pub struct Settings {
     pub http_tls_client_ca: Option<PathBuf>,
     /// Address of the data port advertised to clients and peers [default: --http-addr, using this
     /// machine's host name for ":port"]
-    #[arg(long = "advertise-http-addr", alias = "share-http-addr", value_name = "ADDR",
-        env = renamed_variable("SKEIN_ADVERTISE_HTTP_ADDR", "SKEIN_SHARE_HTTP_ADDR"))]
+    #[arg(long = "advertise-http-addr", value_name = "ADDR", env = "SKEIN_ADVERTISE_HTTP_ADDR")]
     pub share_http_addr: Option<String>,
     /// Address that browsers use to reach the console on the admin port [default: the host name in
     /// --advertise-http-addr]
-    #[arg(long = "advertise-admin-addr", alias = "share-admin-addr", value_name = "ADDR",
-        env = renamed_variable("SKEIN_ADVERTISE_ADMIN_ADDR", "SKEIN_SHARE_ADMIN_ADDR"))]
+    #[arg(long = "advertise-admin-addr", value_name = "ADDR", env = "SKEIN_ADVERTISE_ADMIN_ADDR")]
     pub share_admin_addr: Option<String>,
     /// How long a request waits for a quorum before it fails with 504; at most 10m [default: 5s]
     #[arg(long, value_name = "DURATION", env = "SKEIN_REQUEST_TIMEOUT")]
@@ -257,11 +254,6 @@ pub enum LogFormat {
     Text,
     /// One JSON object per line
     Json,
-}
-
-/// Selects the name of a renamed environment variable: `old` if only that is set, otherwise `new`.
-fn renamed_variable(new: &'static str, old: &'static str) -> &'static str {
-    if std::env::var_os(new).is_none() && std::env::var_os(old).is_some() { old } else { new }
 }
 
 fn parse_load(text: &str) -> Result<Load, String> {

@@ -35,8 +35,8 @@ fn parse_host(text: &str) -> Result<HostId, &'static str> {
     })
 }
 
-/// Parses a timestamp: microseconds since the Unix epoch, an RFC 3339 date and time in UTC, or a
-/// duration followed by `ago`, which is relative to this machine's clock.
+/// Parses a timestamp: any form of a [`TxClock`], or a duration followed by `ago`, which is
+/// relative to this machine's clock.
 ///
 /// # Errors
 ///
@@ -47,16 +47,12 @@ pub fn parse_time(text: &str) -> Result<TxClock, String> {
     }
     let wrong = || {
         format!(
-            "{text:?} is not a valid timestamp; expected a value such as '5m ago' (in quotes) or \
-             2026-01-31T12:00:00Z, or microseconds since 1970"
+            "{text:?} is not a valid timestamp; expected a value such as '5m ago' (in quotes), 2026-01-31 \
+             or 2026-01-31T12:00:00Z (UTC unless it has an offset), or microseconds since 1970"
         )
     };
-    let time = match text.trim().strip_suffix("ago") {
-        Some(age) => {
-            skein_model::duration::parse(age).ok().and_then(|age| SystemTime::now().checked_sub(age))
-        }
-        None => humantime::parse_rfc3339_weak(text).ok(),
-    };
+    let age = text.trim().strip_suffix("ago").and_then(|age| skein_model::duration::parse(age).ok());
+    let time = age.and_then(|age| SystemTime::now().checked_sub(age));
     let since = time.and_then(|time| time.duration_since(SystemTime::UNIX_EPOCH).ok()).ok_or_else(wrong)?;
     u64::try_from(since.as_micros()).map(TxClock).map_err(|_| wrong())
 }
@@ -74,7 +70,6 @@ pub struct AdminArgs {
     /// URL of a peer's data port or admin port
     #[arg(
         long = "url",
-        alias = "admin-url",
         value_name = "URL",
         env = admin_url_variable(),
         default_value = "http://127.0.0.1:9990",

@@ -43,7 +43,7 @@ pub async fn run(args: ImportArgs) -> Result<Exit, CliError> {
             .because("--resume needs a file, because standard input can be read only once"));
     }
     let target: Target = args.url.parse().map_err(|e| usage(&e))?;
-    let admin_url = args.admin_url.filter(|url| !url.is_empty());
+    let admin_url = std::env::var("SKEIN_ADMIN_URL").ok().filter(|url| !url.is_empty());
     let admin: Target = admin_url.as_ref().unwrap_or(&args.url).parse().map_err(|e| usage(&e))?;
     let target =
         target.data_port().await.map_err(|e| CliError::new(Exit::Failed, "cannot import").because(e))?;
@@ -357,9 +357,9 @@ impl Import {
                     tables::TableError::Client(_) => {
                         trouble.next("check that the server is running and that --url is its address")
                     }
-                    tables::TableError::OtherCell(..) | tables::TableError::NotVisible => trouble.next(
-                        "omit SKEIN_ADMIN_URL and --admin-url, or point them at the same cell as --url",
-                    ),
+                    tables::TableError::OtherCell(..) | tables::TableError::NotVisible => {
+                        trouble.next("unset SKEIN_ADMIN_URL, or point it at the same cell as --url")
+                    }
                     tables::TableError::Refused(_) | tables::TableError::OtherId { .. } => trouble,
                 })
             }

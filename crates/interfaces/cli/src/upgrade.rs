@@ -34,7 +34,6 @@ pub struct UpgradeArgs {
 pub enum UpgradeVerb {
     /// Enable the formats of the release that all peers run; this cannot be undone
     #[command(
-        alias = "finalise",
         after_help = "Waits up to a minute for all peers to confirm. If it then fails, finalisation continues \
         in the background, and `skein status` shows the progress.\n\nExample:\n  skein upgrade finalize --yes"
     )]

@@ -213,8 +213,7 @@ fn the_documented_file_is_the_defaults_and_names_every_setting() {
     let names: Vec<&str> =
         known.split('`').filter(|word| word.contains(|c: char| c.is_ascii_lowercase())).collect();
     assert!(9 < names.len(), "{names:?}");
-    // The list also contains the former names of the `advertise_*` settings.
-    for name in names.into_iter().filter(|name| !name.starts_with("share_")) {
+    for name in names {
         assert!(text.contains(&format!("{name} = ")), "{name} is not in docs/skein.toml");
     }
 }

@@ -78,32 +78,12 @@ fn at_is_always_a_timestamp_and_the_server_is_always_url() {
 }
 
 #[test]
-fn former_names_mean_the_same_as_the_current_names() {
-    let parse = |line: &str| {
-        let words = modern_spelling(["skein"].into_iter().chain(line.split(' ')).map(OsString::from));
-        format!("{:?}", Cli::try_parse_from(words).unwrap())
-    };
-    for (former, current) in [
-        ("flock query count", "gossip query count"),
-        ("group hand-over g --to b", "group switchover g --to b"),
-        ("group take-over g --at b --lost a", "group failover g --to b --lost a"),
-        ("group strays g --take all", "group divergent g --reapply all"),
-        ("group status --admin-url :1,:2", "group status --url :1,:2"),
-        ("app put a.js", "app deploy a.js"),
-        ("app dead a", "app dead-letters a"),
-        ("status --admin-url :1", "status --url :1"),
-        ("serve --share-http-addr a:1 d", "serve --advertise-http-addr a:1 d"),
-        ("serve --share-admin-addr a:1 d", "serve --advertise-admin-addr a:1 d"),
-        ("serve --share-peer-addr a:1 d", "serve --advertise-peer-addr a:1 d"),
-        ("import --key id --table t file", "import t file --key id"),
-        ("import file --table=t", "import t file"),
-        ("export --until 5 --table t", "export t --at 5"),
-        ("rewind --table t --to 5", "rewind t --at 5"),
-        ("atlas balance --at 03:00", "atlas balance --daily-at 03:00"),
-        ("user add u --may all --ends 1d", "user add u --grant all --ttl 1d"),
-        ("drain --within 5s", "drain --timeout 5s"),
-    ] {
-        assert_eq!(parse(former), parse(current));
+fn no_command_or_flag_has_a_hidden_alias() {
+    for command in all_commands() {
+        assert_eq!(command.get_aliases().count(), 0, "{}", command.get_name());
+        for arg in command.get_arguments() {
+            assert_eq!(arg.get_aliases().unwrap_or_default(), [""; 0], "{}", command.get_name());
+        }
     }
 }
 

@@ -48,18 +48,8 @@ fn a_row_that_only_the_server_refuses_is_a_bad_line_and_its_neighbours_go_in() {
     let server = Server::solo(&root.path().join("data"));
     let deep = format!("{{\"id\":2,\"x\":{}{}}}", "[".repeat(500), "]".repeat(500));
     let input = file(root.path(), "in.jsonl", &format!("{{\"id\":1}}\n{deep}\n{{\"id\":3}}\n"));
-    let done = run(&[
-        "import",
-        "--table",
-        "0x1",
-        "--key",
-        "id",
-        "--parallel",
-        "1",
-        "--url",
-        &server.url(),
-        text(&input),
-    ]);
+    let done =
+        run(&["import", "0x1", "--key", "id", "--parallel", "1", "--url", &server.url(), text(&input)]);
     assert_eq!(done.status.code(), Some(6), "{}", said(&done));
     assert!(said(&done).contains("line 2: the server rejected the row: 400"), "{}", said(&done));
     assert_eq!(rows(&server, "0x1").into_keys().collect::<Vec<_>>(), ["1", "3"]);
@@ -100,8 +90,8 @@ fn a_table_that_is_missing_is_said_before_anything_is_sent_and_can_be_created() 
     let root = tempfile::tempdir().unwrap();
     let server = Server::solo(&root.path().join("data"));
     let input = file(root.path(), "in.jsonl", "{\"id\":1}\n");
-    let (url, admin) = (server.url(), server.admin_url());
-    let import = ["import", "fruit", "--key", "id", "--url", &url, "--admin-url", &admin, text(&input)];
+    let url = server.url();
+    let import = ["import", "fruit", "--key", "id", "--url", &url, text(&input)];
     let missing = run(&import);
     assert_eq!(missing.status.code(), Some(1));
     assert!(said(&missing).contains("--create-table"), "{}", said(&missing));
@@ -371,7 +361,6 @@ fn a_batch_whose_outcome_nobody_told_is_reported_and_sent_again_under_its_id_by_
     let import = |url: &str| {
         run(&[
             "import",
-            "--table",
             "0x1",
             "--key",
             "id",
@@ -405,18 +394,7 @@ fn a_batch_that_somebody_aborted_goes_in_under_another_id() {
     let root = tempfile::tempdir().unwrap();
     let server = MadeUp::new(&[WriteCertainty::Aborted, WriteCertainty::Written]);
     let input = file(root.path(), "in.jsonl", "{\"id\":1}\n{\"id\":2}\n");
-    let done = run(&[
-        "import",
-        "--table",
-        "0x1",
-        "--key",
-        "id",
-        "--parallel",
-        "1",
-        "--url",
-        &server.url,
-        text(&input),
-    ]);
+    let done = run(&["import", "0x1", "--key", "id", "--parallel", "1", "--url", &server.url, text(&input)]);
     assert_eq!(done.status.code(), Some(0), "{}", said(&done));
     assert!(said(&done).contains("imported 2 rows"), "{}", said(&done));
     let received = server.take();
@@ -430,18 +408,7 @@ fn a_batch_is_sent_again_under_the_same_id_until_it_is_in() {
     let root = tempfile::tempdir().unwrap();
     let server = MadeUp::new(&[WriteCertainty::Overloaded, WriteCertainty::HangUp, WriteCertainty::Written]);
     let input = file(root.path(), "in.jsonl", "{\"id\":1}\n{\"id\":2}\n");
-    let done = run(&[
-        "import",
-        "--table",
-        "0x1",
-        "--key",
-        "id",
-        "--parallel",
-        "1",
-        "--url",
-        &server.url,
-        text(&input),
-    ]);
+    let done = run(&["import", "0x1", "--key", "id", "--parallel", "1", "--url", &server.url, text(&input)]);
     assert_eq!(done.status.code(), Some(0), "{}", said(&done));
     let received = server.take();
     assert_eq!(received.len(), 3);
@@ -465,7 +432,6 @@ fn an_interrupted_import_goes_on_where_it_stopped() {
     let input = file(root.path(), "in.jsonl", &lines);
     let import = [
         "import",
-        "--table",
         "0x1",
         "--key",
         "id",
@@ -533,20 +499,7 @@ fn standard_input_can_be_imported() {
 #[test]
 fn an_import_that_waits_for_input_or_answers_ends_when_it_is_told_to() {
     let server = MadeUp::new(&[WriteCertainty::Overloaded]);
-    let args = [
-        "import",
-        "--table",
-        "0x1",
-        "--key",
-        "id",
-        "--batch",
-        "1",
-        "--parallel",
-        "1",
-        "--url",
-        &server.url,
-        "-",
-    ];
+    let args = ["import", "0x1", "--key", "id", "--batch", "1", "--parallel", "1", "--url", &server.url, "-"];
     let mut child =
         crate::support::skein().args(args).stdin(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     let mut input = child.stdin.take().unwrap();

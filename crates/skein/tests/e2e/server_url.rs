@@ -38,17 +38,18 @@ fn either_port_is_enough_for_every_kind_of_command() {
 }
 
 #[test]
-fn the_former_flag_and_variables_still_work() {
+fn the_admin_url_and_the_advertised_address_can_come_from_variables() {
     let root = tempfile::tempdir().unwrap();
     let server = Server::solo(&root.path().join("db"));
-    succeeded(run(&["status", "--admin-url", &server.admin]));
     let variables = [("SKEIN_URL", "127.0.0.1:1"), ("SKEIN_ADMIN_URL", server.admin.as_str())];
     succeeded(skein().arg("status").envs(variables).output().unwrap());
-    for name in ["SKEIN_SHARE_HTTP_ADDR", "SKEIN_ADVERTISE_HTTP_ADDR"] {
-        let dir = root.path().join("other");
-        let output = skein().args(["serve", "--init"]).arg(dir).env(name, "portless").output().unwrap();
-        assert!(said(&output).contains("advertise_http_addr"), "{}", said(&output));
-    }
+    let mut serve = skein();
+    serve
+        .args(["serve", "--init"])
+        .arg(root.path().join("other"))
+        .env("SKEIN_ADVERTISE_HTTP_ADDR", "portless");
+    let output = serve.output().unwrap();
+    assert!(said(&output).contains("advertise_http_addr"), "{}", said(&output));
 }
 
 #[test]

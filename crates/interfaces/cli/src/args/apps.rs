@@ -117,7 +117,7 @@ pub struct AppArgs {
 #[derive(Debug, Subcommand)]
 pub enum AppVerb {
     /// Deploy a file as the new version of an app
-    #[command(name = "deploy", alias = "put", after_help = DEPLOY_HELP)]
+    #[command(name = "deploy", after_help = DEPLOY_HELP)]
     Put {
         /// The file to deploy.
         #[command(flatten)]
@@ -190,7 +190,7 @@ pub enum AppVerb {
     #[command(subcommand, after_help = SECRET_HELP)]
     Secret(SecretVerb),
     /// List, retry or delete events that have failed permanently
-    #[command(name = "dead-letters", alias = "dead", after_help = DEAD_HELP)]
+    #[command(name = "dead-letters", after_help = DEAD_HELP)]
     Dead(DeadArgs),
     /// Run a trigger for the existing rows of its table
     #[command(after_help = REPLAY_HELP)]

@@ -101,7 +101,7 @@ pub struct Wanted {
 #[derive(Debug, Args)]
 pub struct BalanceArgs {
     /// Rebalance every day at this time (UTC) instead of now
-    #[arg(long = "daily-at", alias = "at", value_name = "HH:MM", conflicts_with_all = ["yes", "detach"])]
+    #[arg(long = "daily-at", value_name = "HH:MM", conflicts_with_all = ["yes", "detach"])]
     pub at: Option<TimeOfDay>,
     /// Maximum amount of data to copy per run, as a percentage of the total size of all replicas
     #[arg(long, value_name = "PERCENT", default_value = "5%")]

@@ -245,7 +245,7 @@ pub struct RewindArgs {
     #[arg(required_unless_present = "expired")]
     pub table: Option<String>,
     /// Timestamp to rewind to, such as '5m ago'. It must be within the table's retention period
-    #[arg(long = "at", alias = "to", value_name = "TIMESTAMP", value_parser = parse_time, required_unless_present = "expired")]
+    #[arg(long = "at", value_name = "TIMESTAMP", value_parser = parse_time, required_unless_present = "expired")]
     pub to: Option<TxClock>,
     /// Restore rows that expired early because a clock was ahead. Applies to all tables unless a
     /// table is specified

@@ -50,9 +50,6 @@ pub struct ImportArgs {
     /// URL of a peer's data port or admin port
     #[arg(long, env = "SKEIN_URL", default_value = "http://127.0.0.1:7070")]
     pub url: String,
-    /// URL of the admin port for --create-table [default: discovered from --url]
-    #[arg(long, env = "SKEIN_ADMIN_URL", hide = true)]
-    pub admin_url: Option<String>,
     /// Rows per transaction
     #[arg(long, value_name = "ROWS", default_value_t = 500, value_parser = clap::value_parser!(u32).range(1..=10_000))]
     pub batch: u32,
@@ -82,7 +79,7 @@ pub struct ExportArgs {
     /// Table to export: a name from the schema, or an ID such as 0x1
     pub table: String,
     /// Export the table as of this timestamp, such as '5m ago' [default: now]
-    #[arg(long = "at", alias = "until", value_name = "TIMESTAMP", value_parser = parse_time)]
+    #[arg(long = "at", value_name = "TIMESTAMP", value_parser = parse_time)]
     pub until: Option<TxClock>,
     /// Write only the values, one per line
     #[arg(long)]

@@ -30,7 +30,6 @@ pub struct GeoArgs {
     /// comma-separated list with one URL per cell
     #[arg(
         long = "url",
-        alias = "admin-url",
         value_name = "URL",
         env = super::admin_url_variable(),
         default_value = "http://127.0.0.1:9990",
@@ -85,7 +84,7 @@ pub enum GeoVerb {
         json: bool,
     },
     /// Change the writer without losing writes. Run this against the current writer
-    #[command(name = "switchover", alias = "hand-over")]
+    #[command(name = "switchover")]
     HandOver {
         /// Name of the replication group
         name: String,
@@ -97,7 +96,7 @@ pub enum GeoVerb {
         table: Option<String>,
     },
     /// Replace a lost writer. Its unreplicated writes are set aside as divergent
-    #[command(name = "failover", alias = "take-over")]
+    #[command(name = "failover")]
     TakeOver(TakeOverArgs),
     /// Compare rows between cells, and exit with code 1 unless they match
     Check {
@@ -127,7 +126,7 @@ pub enum GeoVerb {
         json: bool,
     },
     /// List, reapply or discard the writes that were set aside by a failover
-    #[command(name = "divergent", alias = "strays")]
+    #[command(name = "divergent")]
     DivergentWrites(DivergentWritesArgs),
     /// Remove cells from a group. They keep their rows, which all become writable
     Remove {
@@ -155,7 +154,7 @@ pub struct TakeOverArgs {
     /// Name of the replication group
     pub name: String,
     /// The new writer. --url must point to this cell
-    #[arg(long = "to", alias = "at", value_name = "CELL")]
+    #[arg(long = "to", value_name = "CELL")]
     pub at: String,
     /// The lost writer, and all other cells that cannot be reached
     #[arg(long, value_name = "CELL", required = true, value_delimiter = ',')]

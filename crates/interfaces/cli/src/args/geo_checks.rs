@@ -32,7 +32,7 @@ pub struct DivergentWritesArgs {
     pub name: String,
     /// Reapply this row's divergent write, or all divergent writes. --url must point to the current
     /// writer
-    #[arg(long = "reapply", alias = "take", value_name = "TABLE/KEY|all", conflicts_with = "drop")]
+    #[arg(long = "reapply", value_name = "TABLE/KEY|all", conflicts_with = "drop")]
     pub take: Option<String>,
     /// Discard this row's divergent writes, or all divergent writes
     #[arg(long, value_name = "TABLE/KEY|all")]

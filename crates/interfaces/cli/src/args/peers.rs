@@ -48,7 +48,7 @@ pub struct DrainArgs {
     #[arg(long)]
     pub wait: bool,
     /// Maximum time to wait with --wait
-    #[arg(long = "timeout", alias = "within", value_name = "DURATION", default_value = "1m")]
+    #[arg(long = "timeout", value_name = "DURATION", default_value = "1m")]
     pub within: Span,
 }
 

@@ -105,7 +105,7 @@ pub struct PutArgs {
     #[arg(long, conflicts_with_all = ["create", "if_unchanged_since"])]
     pub if_not_exists: bool,
     /// Time to live: 30m, '30m idle' (sliding), keep or never [default: the table's TTL]
-    #[arg(long, alias = "expires", value_parser = parse_ttl)]
+    #[arg(long, visible_alias = "expires", value_parser = parse_ttl)]
     pub ttl: Option<String>,
     /// Print JSON
     #[arg(long)]
@@ -178,7 +178,7 @@ pub struct ScanArgs {
     #[arg(long)]
     pub reverse: bool,
     /// Query this secondary index
-    #[arg(long, alias = "by", value_name = "NAME")]
+    #[arg(long, value_name = "NAME")]
     pub index: Option<String>,
     /// Match rows whose indexed field has this value. Repeated values are combined with AND: the
     /// field must be an array that contains all of them

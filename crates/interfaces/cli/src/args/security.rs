@@ -126,10 +126,10 @@ pub enum UserVerb {
         /// The user's name: ASCII letters, digits, _ and $
         name: String,
         /// Roles and permissions to grant, such as 'read airports; write sessions'
-        #[arg(long = "grant", alias = "may", value_name = "PERMISSIONS")]
+        #[arg(long = "grant", value_name = "PERMISSIONS")]
         may: String,
         /// How long the token is valid [default: no expiry]
-        #[arg(long = "ttl", alias = "ends", value_name = "DURATION")]
+        #[arg(long = "ttl", value_name = "DURATION")]
         ends: Option<Span>,
         /// If the user exists, succeed without creating a token
         #[arg(long)]
@@ -146,7 +146,7 @@ pub enum UserVerb {
         #[arg(long, value_name = "DURATION", requires = "replace", default_value = "0s")]
         overlap: Span,
         /// How long the token is valid [default: as long as the replaced token, or no expiry]
-        #[arg(long = "ttl", alias = "ends", value_name = "DURATION")]
+        #[arg(long = "ttl", value_name = "DURATION")]
         ends: Option<Span>,
     },
     /// Revoke one or all of a user's tokens

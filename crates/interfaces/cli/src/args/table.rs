@@ -117,7 +117,7 @@ pub struct TableSettingArgs {
     #[arg(long, value_name = "DURATION")]
     pub retain: Option<String>,
     /// TTL of new rows: 30m, "30m idle" (sliding), or default
-    #[arg(long = "ttl", alias = "expire", value_name = "DURATION")]
+    #[arg(long = "ttl", value_name = "DURATION")]
     pub expire: Option<String>,
     /// Set to `reads` to log reads, or `default` to stop logging them
     #[arg(long, value_name = "WHAT")]

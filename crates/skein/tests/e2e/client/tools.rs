@@ -44,7 +44,8 @@ fn an_import_goes_on_though_its_contact_dies_and_rows_move_and_writes_each_row_o
     let import = ["import", "orders", "--create-table=0x7", "--key", "id", "--batch", "5"];
     let child = skein()
         .args(import)
-        .args(["--parallel", "4", "--url", &url, "--admin-url", &admin])
+        .args(["--parallel", "4", "--url", &url])
+        .env("SKEIN_ADMIN_URL", &admin)
         .arg(&input)
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
@@ -84,12 +85,15 @@ fn an_import_into_a_table_that_exists_needs_no_admin_port() {
     let input = ground.path("in.jsonl");
     std::fs::write(&input, (0..100).map(|n| format!("{{\"id\":{n}}}\n")).collect::<String>()).unwrap();
     let input = input.to_str().unwrap();
-    let import = ["import", "orders", "--key", "id", "--url", &url, input, "--admin-url"];
+    let import = ["import", "orders", "--key", "id", "--url", &url, input];
+    let import = |admin: &str, flags: &[&str]| {
+        skein().args(import).args(flags).env("SKEIN_ADMIN_URL", admin).output().unwrap()
+    };
     // No process listens on port 1 by default.
     let unused = "http://127.0.0.1:1";
-    let created = run(&[&import[..], &[&admin, "--create-table=0x7"]].concat());
+    let created = import(&admin, &["--create-table=0x7"]);
     assert_eq!(created.status.code(), Some(0), "{}", said(&created));
-    let done = run(&[&import[..], &[unused]].concat());
+    let done = import(unused, &[]);
     assert_eq!(done.status.code(), Some(0), "{}", said(&done));
     assert_eq!(rows(&first), 100);
 }

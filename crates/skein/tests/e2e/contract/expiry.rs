@@ -154,7 +154,7 @@ fn a_read_only_table_does_not_stop_the_repair_of_the_others() {
     let server = clock.start(&["--solo", "--init"], dir.path());
     let command = |words: &[&str]| run(&[words, &["--url", &server.admin_url()]].concat());
     for table in ["a", "b"] {
-        assert!(command(&["table", "create", table, "--expire", "30d"]).status.success());
+        assert!(command(&["table", "create", table, "--ttl", "30d"]).status.success());
         written(&ask(&server.http, "PUT", &format!("/{table}/k"), &[], b"1"));
     }
     assert!(command(&["table", "set", "a", "--writes", "no"]).status.success());

@@ -282,16 +282,8 @@ fn a_rejected_line_of_an_import_does_not_replace_an_earlier_one() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("rows.csv");
     std::fs::write(&path, "id,n\nb,free\nb,taken\n").unwrap();
-    let output = said(&run(&[
-        "import",
-        "--table",
-        "t",
-        "--key",
-        "id",
-        "--url",
-        &shop.server.url(),
-        path.to_str().unwrap(),
-    ]));
+    let output =
+        said(&run(&["import", "t", "--key", "id", "--url", &shop.server.url(), path.to_str().unwrap()]));
     assert!(output.contains("line 3") && !output.contains("replaced"), "{output}");
     assert_eq!(shop.keys("by=n&is=free"), "b");
 }

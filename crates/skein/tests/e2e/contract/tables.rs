@@ -103,7 +103,7 @@ fn skein_table_creates_changes_empties_and_drops_tables() {
         assert!(!done && said.contains(why), "{args:?}: {said}");
     };
     assert!(done(&["list"]).contains("skein table create"));
-    assert!(done(&["create", "sessions", "--expire", "30m idle"]).contains("created sessions (0x"));
+    assert!(done(&["create", "sessions", "--ttl", "30m idle"]).contains("created sessions (0x"));
     done(&["create", "orders", "--id", "0x77"]);
     failed(&["create", "orders"], "already exists");
     failed(&["set", "nowhere", "--retain", "7d"], "nowhere");

@@ -352,7 +352,7 @@ fn rows_without_a_key_of_their_own_are_reported() {
 fn an_export_is_imported_as_it_was_without_further_flags() {
     let place = Place::new();
     let server = place.start();
-    let (url, admin) = (server.url(), server.admin_url());
+    let url = server.url();
     let json = "{\n  \"a\": 1.50,\r\n\t\"a\": \"é\\n\"}\n";
     put(&place.addr, "/table/0x2?key=json", json);
     put(&place.addr, "/table/0x2?key=blank", " 7");
@@ -365,7 +365,7 @@ fn an_export_is_imported_as_it_was_without_further_flags() {
     let file = place.root.path().join("out");
     fs::write(&file, &exported.stdout).unwrap();
 
-    let flags = ["--url", &url, "--admin-url", &admin, "--create-table"];
+    let flags = ["--url", &url, "--create-table"];
     let import = |table: &str, more: &[&str]| {
         let done = run_with_input(&[&["import", table], &flags[..], more].concat(), &exported.stdout);
         assert_eq!(code(&done), 0, "{}", said(&done));
@@ -398,7 +398,7 @@ fn an_export_is_imported_as_it_was_without_further_flags() {
 fn a_command_that_cannot_be_meant_changes_nothing() {
     let place = Place::new();
     let server = place.start();
-    let (url, admin) = (server.url(), server.admin_url());
+    let url = server.url();
     let file = place.root.path().join("airports.jsonl");
     fs::write(&file, "{\"iata\":\"OSL\",\"name\":\"Oslo\"}\n".repeat(500)).unwrap();
     let (file, missing) = (file.to_str().unwrap(), "nowhere.jsonl");
@@ -411,7 +411,7 @@ fn a_command_that_cannot_be_meant_changes_nothing() {
         (&[file], &["--key", "iata, name"]),
         (&["--key", "id", "--format", "csv", file], &["cannot import"]),
     ] {
-        let import = ["import", "--create-table", "nope", "--url", &url, "--admin-url", &admin];
+        let import = ["import", "--create-table", "nope", "--url", &url];
         let refused = run(&[&import[..], args].concat());
         assert_eq!(code(&refused), 1, "{}", said(&refused));
         for part in said_then {
@@ -427,10 +427,10 @@ fn a_command_that_cannot_be_meant_changes_nothing() {
 fn a_new_table_never_gets_the_id_of_rows_or_of_an_earlier_table() {
     let place = Place::new();
     let server = place.start();
-    let (url, admin) = (server.url(), server.admin_url());
+    let url = server.url();
     let create = |table: &str, row: &str| {
         let flags = ["import", "--create-table", table, "--key", "id", "--url", &url];
-        let done = run_with_input(&[&flags[..], &["--admin-url", &admin, "-"]].concat(), row.as_bytes());
+        let done = run_with_input(&[&flags[..], &["-"]].concat(), row.as_bytes());
         assert_eq!(code(&done), 0, "{}", said(&done));
         rows(&place.addr, table).into_keys().collect::<Vec<_>>()
     };

@@ -309,7 +309,7 @@ fn exports_as_of_one_time_fit_together_and_can_be_restored() {
     // The cell receives writes during the backup.
     let export = |table: &str| {
         let file = scratch.path().join(table).display().to_string();
-        let words = ["export", "--url", &server.http, "--table", table, "--at", &time, "--out", &file];
+        let words = ["export", "--url", &server.http, table, "--at", &time, "--out", &file];
         let output = run(&words);
         assert_eq!(output.status.code(), Some(0), "{}", said(&output));
         file
@@ -320,7 +320,7 @@ fn exports_as_of_one_time_fit_together_and_can_be_restored() {
     let restored = Server::solo(&scratch.path().join("restored"));
     for (table, file) in ["0x1", "0x2"].iter().zip(&files) {
         let urls = ["--url", &restored.http];
-        let output = run(&[&["import", "--format", "rows", "--table", table, file], &urls[..]].concat());
+        let output = run(&[&["import", "--format", "rows", table, file], &urls[..]].concat());
         assert_eq!(output.status.code(), Some(0), "{}", said(&output));
         assert_eq!(get(&restored.http, &format!("/table/{table}?key=total")).body, "49");
     }

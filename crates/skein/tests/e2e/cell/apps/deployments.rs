@@ -125,10 +125,13 @@ fn rewind_and_replace_show_their_changes_and_fire_triggers_only_when_told_to() {
         peer.ask("DELETE", "/orders/b", &[], "");
         ["/orders/a", "/orders/d", "/orders/e"].iter().for_each(|row| _ = peer.put(row, "2"));
         upload(&peer, "shop", SHIPS);
-        let command = if is_rewind { ["rewind", "--at", &at] } else { ["restore", &target, "--replace"] };
-        let undo = |code, flags: &[&str]| {
-            ends(code, &[&command, flags, &["--table", "orders", "--url", &peer.server.admin]].concat())
+        let command: &[&str] = if is_rewind {
+            &["rewind", "orders", "--at", &at]
+        } else {
+            &["restore", &target, "--replace", "--table", "orders"]
         };
+        let undo =
+            |code, flags: &[&str]| ends(code, &[command, flags, &["--url", &peer.server.admin]].concat());
         let plan = "1 created, 1 changed, 2 deleted; triggers that fire for each row: shop@ship";
         assert!(undo(0, &["--dry-run"]).contains(plan) && undo(2, &[]).contains(plan));
         assert_eq!(peer.get("/orders/a").text(), "2");

@@ -132,7 +132,7 @@ fn a_copy_serves_nothing_before_it_is_complete_and_takes_no_writes() {
     let file = world.dir("rows.ndjson");
     std::fs::write(&file, "{\"id\":\"x\"}\n").unwrap();
     let url = world.server("osl").url();
-    let import = run(&["import", file.to_str().unwrap(), "--table", "orders", "--key", "id", "--url", &url]);
+    let import = run(&["import", "orders", file.to_str().unwrap(), "--key", "id", "--url", &url]);
     assert!(ended(1, &import).contains("written-elsewhere"));
 
     // Preconditions are evaluated against the versions in the cell that receives the request.

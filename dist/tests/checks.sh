@@ -89,7 +89,7 @@ check_installed() {
       npm) npm_install --global --prefix "$prefix" "$OUT"/skeindb-server-*.tgz ;;
     esac > /dev/null
     run_in "$root" "$(chroot root env PATH=/usr/local/bin:/usr/bin sh -c 'command -v skein')"
-    follow_tutorials first_row
+    follow_tutorials tour
     rm -rf --one-file-system root
   done
 }

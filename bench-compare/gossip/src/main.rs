@@ -1,7 +1,5 @@
 //! Compares Skein's gossip with iroh-gossip, using the same simulator, scenarios, seeds and
 //! metrics.
-//!
-//! `docs/benchmarks/operations.md` has the results.
 
 mod iroh;
 mod state;

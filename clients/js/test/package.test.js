@@ -101,7 +101,7 @@ test("the packed tarball", async (t) => {
     const { skeindb, ...modules } = { ...dependencies, ...devDependencies };
     assert.equal(basename(skeindb), name);
     for (const [module, version] of Object.entries(modules)) link(module, version);
-    const guide = read(`${root}/../../docs/apps/development.md`);
+    const guide = read(`${root}/../../docs/apps/javascript.md`);
     for (const [, file, code] of guide.matchAll(/^```ts\n\/\/ (\S+)\n(.*?)^```/gms)) {
       writeFileSync(`${cwd}/${file}`, code);
     }

@@ -288,7 +288,7 @@ class TestSpark:
         assert found(some.union(whole.where("key < 'a'"))) == ["A", *keys[2:5]]
 
     def test_spark_still_leaks_filters_that_a_python_source_accepts(self, spark):
-        """If this fails, reconsider `pushFilters`; see docs/DECISIONS-CLIENTS.md."""
+        """If this fails, reconsider `pushFilters`; see docs/DECISIONS.md."""
         from pyspark.sql.datasource import DataSource, DataSourceReader
 
         class Reader(DataSourceReader):

@@ -18,7 +18,7 @@ pub fn give_back() {
 }
 
 /// How long freed pages are kept. With mimalloc's default of a second, a large upload needs about
-/// twice as much memory. See "Memory" in `docs/DECISIONS-PERFORMANCE.md`.
+/// twice as much memory. See "Performance" in `docs/DECISIONS.md`.
 const PURGE_DELAY_MILLIS: std::ffi::c_long = 30;
 
 /// Sets whether the allocator keeps freed pages briefly, which avoids page faults but raises the

@@ -1,6 +1,6 @@
 //! The catalog's metadata for geo-replication (replication between cells): which tables are shared
 //! with which cells, and which cell writes them. This module performs no I/O.
-//! `docs/internals/groups.md` describes the protocol.
+//! `crates/features/geo/README.md` describes the protocol.
 
 pub mod epochs;
 pub mod group;

@@ -1,7 +1,7 @@
 //! Planning for `skein recover`: forced reconfiguration of Raft groups that cannot recover without
 //! risking acknowledged writes. Compare "loss of quorum recovery" in CockroachDB.
 //!
-//! [`plan`] is a pure function of what the reachable peers report. `docs/internals/recovery.md`
+//! [`plan`] is a pure function of what the reachable peers report. `docs/internals/consensus.md`
 //! describes how a plan is carried out.
 
 use serde::{Deserialize, Serialize};

@@ -1,4 +1,4 @@
-//! App metadata in the catalog. See `docs/internals/apps.md` for the execution model.
+//! App metadata in the catalog. See `crates/features/apps/README.md` for the execution model.
 
 mod event;
 mod secrets;

@@ -3,7 +3,7 @@
 //!
 //! HTTP/1.1 returns responses in request order, so a client needs one connection per concurrent
 //! request, and each message costs both sides a system call. With frames, messages are batched, and
-//! each response is sent as soon as it is ready. `docs/http/connections.md` describes how a client
+//! each response is sent as soon as it is ready. `docs/http/index.md` describes how a client
 //! upgrades a connection to frames.
 //!
 //! ```text

@@ -1,5 +1,5 @@
 //! Large values: a manifest in the row, and chunks in a hidden table.
-//! `docs/internals/large-values.md` describes the design.
+//! `crates/features/values/README.md` describes the design.
 
 use crate::system_tables::FIRST_CHUNKS;
 use crate::{ContentType, TableId, Value};

@@ -2,8 +2,8 @@
 //! site at which a client wrote it.
 //!
 //! A replicated version gets a new timestamp in each cell but keeps its *origin*. When two versions
-//! of a row conflict, the greater origin wins in every cell. See `docs/internals/groups.md` for the
-//! design.
+//! of a row conflict, the greater origin wins in every cell. See `crates/features/geo/README.md`
+//! for the design.
 
 use crate::anchor::place;
 use crate::system_tables::{CONFLICTS, LOSING_WRITES};

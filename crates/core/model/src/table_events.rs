@@ -2,7 +2,7 @@
 //!
 //! An event is an ordinary transaction that writes one *marker* to each cohort, so it has a single
 //! commit timestamp. A marker locks the whole table in its cohort. Instead of keeping the marker as
-//! a row, the store adds the event to the table's [`TableState`]. `docs/internals/tables.md`
+//! a row, the store adds the event to the table's [`TableState`]. `docs/internals/transactions.md`
 //! describes the design.
 
 use crate::apps::{QueueId, Trigger};

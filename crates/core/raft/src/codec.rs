@@ -1,5 +1,5 @@
 //! The encoding of Raft's own records. All integers are little-endian. The log keeps the index of
-//! each entry. See `docs/format/records.md` for diagrams.
+//! each entry. See `docs/format/index.md` for diagrams.
 //!
 //! ```text
 //! log id:      | term u64 | node u64 | index u64 |

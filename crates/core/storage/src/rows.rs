@@ -3,7 +3,7 @@
 //! The `Head` keyspace holds the newest version of every row, so reading the latest version never
 //! encounters dead versions. `Past` holds the superseded versions. Each is stored with its
 //! successor's timestamp, so compaction can determine whether it is still readable without looking
-//! at other entries. See `rows/codec.rs` and `docs/format/store.md` for the layout of keys and
+//! at other entries. See `rows/codec.rs` and `docs/format/index.md` for the layout of keys and
 //! values.
 //!
 //! A row's versions form a set, so applying them is idempotent and order-independent. The log can

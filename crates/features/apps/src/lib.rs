@@ -1,5 +1,5 @@
 //! Stored procedures, triggers and durable workflows: runs app handlers close to their rows.
-//! `docs/internals/apps.md` describes the design.
+//! `crates/features/apps/README.md` describes the design.
 //!
 //! The modules form layers, from top to bottom:
 //!

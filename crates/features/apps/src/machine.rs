@@ -23,7 +23,7 @@ use tokio::time::timeout;
 /// How long a worker may take to start and to load its code.
 const LOADS_WITHIN: Duration = Duration::from_millis(4500);
 
-/// Starts `PROGRAM work` for each built-in worker. `docs/internals/workers.md` describes the
+/// Starts `PROGRAM work` for each built-in worker. `crates/features/worker/README.md` describes the
 /// framing.
 pub(crate) struct Machine {
     program: PathBuf,

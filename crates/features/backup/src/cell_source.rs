@@ -1,4 +1,4 @@
-//! The backup source implementation for a cell. See `docs/internals/backups.md` for the design.
+//! The backup source implementation for a cell. See the crate's `README.md` for the design.
 
 use crate::block;
 use crate::source::{Cut, Page, Request, Response, Settings, Source, SourceError};

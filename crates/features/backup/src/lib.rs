@@ -1,5 +1,5 @@
 //! Full and incremental backups with point-in-time recovery: their formats, the targets that store
-//! them, and the jobs that write, read, verify and prune them. `docs/internals/backups.md`
+//! them, and the jobs that write, read, verify and prune them. `crates/features/backup/README.md`
 //! describes how they work.
 //!
 //! Start with the I/O-free modules: [`block`], `frame`, `manifest` and `timeline`. Next, read

@@ -2,7 +2,7 @@
 //!
 //! A *space* is a set of keys with its own revisions, like one etcd cluster. Its rows are in two
 //! tables and one cohort. A single writer assigns the revisions; any peer can read and watch. See
-//! `docs/internals/etcd.md`.
+//! `crates/features/etcd/README.md`.
 //!
 //! The modules form layers, and each imports only from the layers below it. From top to bottom:
 //!

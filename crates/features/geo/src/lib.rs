@@ -1,5 +1,5 @@
 //! Asynchronous replication of tables between cells, with last-writer-wins, full sync and
-//! anti-entropy. `docs/internals/groups.md` describes how it works.
+//! anti-entropy. `crates/features/geo/README.md` describes how it works.
 //!
 //! `rules` contains the I/O-free decision logic and messages. `runtime` runs that logic on a cell,
 //! and `api` exposes it over HTTP. A group's replicated state is stored in the catalog, and

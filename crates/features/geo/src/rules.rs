@@ -1,6 +1,6 @@
 //! The I/O-free protocol logic of replication groups, which replicate tables between cells. The
 //! code uses the name `geo`, because "group" means a Raft group everywhere else.
-//! `docs/internals/groups.md` describes how replication groups work.
+//! `crates/features/geo/README.md` describes how replication groups work.
 
 mod bounded;
 pub(crate) mod compare;

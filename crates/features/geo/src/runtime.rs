@@ -1,5 +1,5 @@
 //! The cross-cell replication runtime, which operates this cell as a member of its replication
-//! groups. See `docs/internals/groups.md` for the design.
+//! groups. See `crates/features/geo/README.md` for the design.
 
 mod checking;
 mod copies;

@@ -1,4 +1,4 @@
-//! Chunked storage for large values. See `docs/internals/large-values.md`.
+//! Chunked storage for large values. See `crates/features/values/README.md`.
 //!
 //! A transaction that writes a manifest must either be conditional on a row version that references
 //! the same chunks, or include the [closing](Upload::closing) operation for the uploads that own

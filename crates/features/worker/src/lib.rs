@@ -1,7 +1,7 @@
 //! The built-in worker: a process that runs one app's JavaScript or WebAssembly code.
 //!
 //! A peer (the *host*) starts the worker and exchanges frames with it over stdin and stdout. See
-//! `docs/WORKERS.md` for the messages, and `docs/internals/workers.md` for the framing, the sandbox
+//! `docs/WORKERS.md` for the messages, and the crate's `README.md` for the framing, the sandbox
 //! and the WebAssembly interface.
 //!
 //! | module | task |

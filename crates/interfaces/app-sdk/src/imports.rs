@@ -1,5 +1,5 @@
 //! The host functions that the WebAssembly module imports from the worker, as described in
-//! `docs/internals/workers.md`.
+//! `docs/WORKERS.md`.
 
 #![allow(unsafe_code, reason = "there is no safe way to call an imported function")]
 

@@ -36,7 +36,7 @@ const READ_BYTES: usize = 16 << 10;
 /// last one is dropped.
 ///
 /// Requests and responses are complete HTTP/1.1 messages, as described in
-/// `docs/http/connections.md`. [`crate::Client`] builds them from rows and batches; this type is
+/// `docs/http/index.md`. [`crate::Client`] builds them from rows and batches; this type is
 /// for callers that build their own.
 #[derive(Clone)]
 pub struct SharedConnection {

@@ -1,4 +1,4 @@
-// Generates tokens in the format of docs/format/records.md. The server receives only a hash.
+// Generates tokens in the format of docs/format/index.md. The server receives only a hash.
 
 const DIGITS = "0123456789abcdefghjkmnpqrstvwxyz";
 

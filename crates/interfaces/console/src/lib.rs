@@ -1,4 +1,4 @@
-//! The web console's embedded static files. See `docs/internals/console.md` for the pages.
+//! The web console's embedded static files. See the crate's `README.md` for the pages.
 //!
 //! The binary passes them to the server, so changing a page does not recompile the server.
 

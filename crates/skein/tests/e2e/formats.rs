@@ -28,7 +28,7 @@ fn the_next_release_reads_the_golden_data() {
 
 #[test]
 fn the_documentation_lists_every_format_number() {
-    let page = std::fs::read_to_string(repository().join("docs/format/versions.md")).unwrap();
+    let page = std::fs::read_to_string(repository().join("docs/format/index.md")).unwrap();
     let rows = page.lines().map(|line| Vec::from_iter(line.split('|').map(|it| it.trim().trim_matches('`'))));
     let mut documented = Vec::from_iter(rows.filter_map(|row| match row[..] {
         ["", _, number, constant, file, ""] if file.ends_with(".rs") => {

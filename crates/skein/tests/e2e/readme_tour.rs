@@ -173,7 +173,7 @@ macro_rules! pages {
         mod $module {
             $(#[test]
             fn $name() {
-                super::follow($dir, stringify!($name));
+                super::follow(&format!("{}/{}.md", $dir, stringify!($name).replace('_', "-")));
             })*
 
             #[test]
@@ -184,10 +184,48 @@ macro_rules! pages {
     };
 }
 
-pages!(tutorial in "tutorials": tour first_row undo two_rows watch app notebook grow replace upgrade alerts regions kubernetes);
-pages!(recipe in "recipes": session_store lock rate_limiter job_queue change_feed file_store);
-pages!(runbook in "runbooks":
-    practice_cell lost_disk lost_majority lost_cell lost_region damaged_backup stolen_host rotate_ca);
+pages!(tutorial in "tutorials": tour app notebook grow regions kubernetes);
+pages!(recipe in "recipes": session_store lock job_queue change_feed);
+
+/// The procedures in the guides for operators.
+mod runbook {
+    use super::{follow, repository};
+
+    const RECOVERY: &str = "RECOVERY.md";
+    const BACKUPS: &str = "operations/backups.md";
+    const MONITORING: &str = "operations/monitoring.md";
+    const SECURITY: &str = "operations/security.md";
+
+    #[test]
+    fn lost_disk_and_lost_majority() {
+        follow(RECOVERY);
+    }
+
+    #[test]
+    fn lost_cell_and_damaged_backup() {
+        follow(BACKUPS);
+    }
+
+    #[test]
+    fn prometheus_alert() {
+        follow(MONITORING);
+    }
+
+    #[test]
+    fn new_ca_and_stolen_host() {
+        follow(SECURITY);
+    }
+
+    #[test]
+    fn every_guide_with_a_procedure_is_run() {
+        let docs = repository().join("docs");
+        let mut guides = crate::tidy::files(&docs.join("operations"), "md");
+        guides.push(docs.join(RECOVERY));
+        guides.retain(|guide| std::fs::read_to_string(guide).unwrap().contains("```console"));
+        guides.sort();
+        assert_eq!(guides, [RECOVERY, BACKUPS, MONITORING, SECURITY].map(|page| docs.join(page)));
+    }
+}
 
 fn assert_all_are_run(dir: &str, tested: &[&str]) {
     for entry in std::fs::read_dir(repository().join("docs").join(dir)).unwrap() {
@@ -217,10 +255,8 @@ fn a_wrong_output_and_an_early_end_are_noticed() {
 
 /// Runs a page in an empty directory. A private network namespace lets it use the default ports,
 /// and any processes that it starts exit with its shell. Set `SKEIN` to test a different binary.
-fn follow(dir: &str, name: &str) {
-    let read = |file: &str| std::fs::read_to_string(repository().join("docs").join(dir).join(file)).unwrap();
-    let page = read(&format!("{}.md", name.replace('_', "-")));
-    let page = page.lines().filter_map(|line| remark(line, "after")).map(read).collect::<String>() + &page;
+fn follow(path: &str) {
+    let page = std::fs::read_to_string(repository().join("docs").join(path)).unwrap();
     let scratch = tempfile::tempdir().unwrap();
     let bin = tempfile::tempdir().unwrap();
     let skein = std::env::var_os("SKEIN").map_or(binaries().join("skein"), |it| repository().join(it));

@@ -1,5 +1,5 @@
 //! Multi-drive storage (JBOD): the set of this peer's drives. Each drive has its own log and
-//! stores. `docs/internals/drives.md` describes the rules.
+//! stores. `docs/internals/storage.md` describes the rules.
 
 pub(super) mod files;
 mod placement;

@@ -41,7 +41,7 @@ const JOINED_BYTES_MAX: usize = 32 << 10;
 /// | 128 u8 | proposer u64 | sequence u64 | the group's place |
 /// ```
 ///
-/// Integers are little-endian; see `docs/format/records.md`.
+/// Integers are little-endian; see `docs/format/index.md`.
 pub(crate) struct RowsMachine {
     /// Identifies the entries proposed by this process run.
     run: u64,

@@ -122,7 +122,7 @@ mod tests {
     use skein_model::{RowOp, TableId, TxClock, Value};
 
     /// Fingerprints must be stable, because a stored fingerprint may be compared with one computed
-    /// by a later release; see `docs/format/store.md`.
+    /// by a later release; see `docs/format/index.md`.
     #[test]
     fn the_fingerprint_of_a_transaction_is_the_same_in_every_release() {
         let row = |key: &'static str, op, expect| RowOp {

@@ -1,5 +1,5 @@
 //! The encoding of messages between the replicas of a group. Integers are little-endian. See
-//! `docs/format/records.md` for diagrams of the embedded records.
+//! `docs/format/index.md` for diagrams of the embedded records.
 //!
 //! ```text
 //! all:       | version u8 = 4 | kind u8 | from: replica ID u64

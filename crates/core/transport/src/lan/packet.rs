@@ -1,5 +1,5 @@
 //! Multicast discovery packets, and the policy for responding to requests (HMAC authentication,
-//! replay protection and rate limiting). This module does no I/O. `docs/format/records.md`
+//! replay protection and rate limiting). This module does no I/O. `docs/format/index.md`
 //! describes the layout.
 
 use crate::secret::{Nonce, Proof, Purpose, Secret};

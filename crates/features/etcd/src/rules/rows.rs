@@ -1,4 +1,4 @@
-//! The tables and rows of a space. `docs/format/etcd.md` describes the format.
+//! The tables and rows of a space. `docs/format/index.md` describes the format.
 
 use super::error::{Error, Result, code};
 use super::messages::KeyValue;

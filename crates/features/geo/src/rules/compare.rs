@@ -1,5 +1,5 @@
 //! Anti-entropy between two cells: finds the rows that differ with little traffic, by comparing
-//! hashes of key ranges and then of buckets. `docs/internals/repair.md` describes the protocol.
+//! hashes of key ranges and then of buckets. The crate's `README.md` describes the protocol.
 
 use super::listings::{DivergentWriteEntry, ListPage};
 use crate::rules::bounded::at_most;

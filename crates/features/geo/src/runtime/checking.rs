@@ -1,5 +1,5 @@
 //! Runs anti-entropy: compares this cell with another cell, and repairs this one.
-//! `docs/internals/repair.md` describes the protocol.
+//! `crates/features/geo/README.md` describes the protocol.
 
 use super::link::AHEAD_MAX;
 use super::progress::ProgressKey;

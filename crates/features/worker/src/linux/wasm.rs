@@ -1,4 +1,4 @@
-//! Runs a WebAssembly module with wasmi. `docs/internals/workers.md` describes its interface.
+//! Runs a WebAssembly module with wasmi. `docs/WORKERS.md` describes its interface.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

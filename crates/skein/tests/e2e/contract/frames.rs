@@ -1,4 +1,4 @@
-//! Tests of concurrent requests on one connection. See `docs/http/connections.md`.
+//! Tests of concurrent requests on one connection. See `docs/http/index.md`.
 
 use crate::support::Server;
 use crate::support::shared::Table;

@@ -14,7 +14,7 @@ pub const SLOW_REQUESTS_MAX: usize = 200;
 /// A slow request and the reason that it was slow.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-#[allow(missing_docs)] // `docs/http/monitoring.md` describes the fields.
+#[allow(missing_docs)] // `docs/http/admin.md` describes the fields.
 pub struct SlowRequest {
     /// When the request finished, in microseconds since the Unix epoch.
     pub time: u64,

@@ -24,9 +24,6 @@ pub enum Latency {
     /// Log-normal, sampled once per link as `median * exp(sigma * z)`, where `z` is normally
     /// distributed.
     Lognormal { median: Duration, sigma: f64 },
-    /// Peers are assigned to three regions by number. The fields are one-way latencies within and
-    /// between regions.
-    Regions { within: Duration, between: [Duration; 3] },
 }
 
 pub struct Node {
@@ -157,7 +154,7 @@ impl World {
         self.nodes[a].links.find(peer(b)).is_some()
     }
 
-    fn draw_delay(&mut self, a: usize, b: usize) -> Duration {
+    fn draw_delay(&mut self) -> Duration {
         match &self.latency {
             Latency::Constant(delay) => *delay,
             Latency::Lognormal { median, sigma } => {
@@ -168,10 +165,6 @@ impl World {
                 let normal = (-2.0 * u.ln()).sqrt() * (std::f64::consts::TAU * v).cos();
                 median.mul_f64((normal * sigma).exp())
             }
-            Latency::Regions { within, between } => match (a % 3, b % 3) {
-                (x, y) if x == y => *within,
-                (x, y) => between[x + y - 1],
-            },
         }
     }
 
@@ -179,7 +172,7 @@ impl World {
         if a == b || self.linked(a, b) || !self.nodes[a].alive || !self.nodes[b].alive {
             return;
         }
-        let delay = self.draw_delay(a, b);
+        let delay = self.draw_delay();
         self.delays.insert((a.min(b), a.max(b)), delay);
         for (at, other) in [(a, b), (b, a)] {
             let now = self.now;

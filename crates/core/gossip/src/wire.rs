@@ -12,7 +12,7 @@ mod frame;
 pub use frame::{Frame, HEAD_BYTES_MAX};
 
 use crate::addr::{Addr, Peer};
-use bytes::Bytes;
+use bytes::{Buf as _, Bytes};
 use skein_model::HostId;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
@@ -261,16 +261,10 @@ impl Reader {
 
     /// `N` raw bytes.
     pub fn array<const N: usize>(&mut self, what: &'static str) -> Result<[u8; N], DecodeError> {
-        let (head, mut array) = (self.frame.head(), [0; N]);
-        if let Some(whole) = head.get(self.at..self.at + N) {
-            array.copy_from_slice(whole);
-        } else {
-            let first = head.get(self.at..).unwrap_or_default();
-            let from = self.at.saturating_sub(head.len());
-            let second = self.frame.body().get(from..from + N - first.len());
-            array[..first.len()].copy_from_slice(first);
-            array[first.len()..].copy_from_slice(second.ok_or(DecodeError::Short(what))?);
-        }
+        let mut rest = self.frame.head().chain(self.frame.body());
+        rest.advance(self.at);
+        let mut array = [0; N];
+        rest.try_copy_to_slice(&mut array).map_err(|_| DecodeError::Short(what))?;
         self.at += N;
         Ok(array)
     }

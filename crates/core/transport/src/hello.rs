@@ -28,8 +28,9 @@
 use crate::api::{Identity, Mark, Revocation};
 use crate::refusal::Reason;
 use crate::secret::{Nonce, Proof};
+use bytes::{Buf as _, TryGetError};
 use skein_model::{CellId, HostId, PeerKey, StoreId};
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 
 /// The maximum length of the build string, in bytes.
 pub const BUILD_BYTES_MAX: usize = 64;
@@ -210,28 +211,29 @@ impl Greeting {
     }
 
     /// Decodes a greeting from its header and body.
-    pub fn decode(head: Head, body: &[u8]) -> Result<Greeting, GreetingError> {
+    pub fn decode(head: Head, mut body: &[u8]) -> Result<Greeting, GreetingError> {
         if body.len() != head.body_bytes || checksum(head.kind, body) != head.checksum {
             return Err(GreetingError::Checksum);
         }
         match head.kind {
             HELLO => Ok(Greeting::Hello(Hello::decode(body)?)),
-            READY => Ok(Greeting::Ready { known: HelloFields(body).mark()? }),
+            READY => Ok(Greeting::Ready { known: take_mark(&mut body)? }),
             REFUSAL => {
-                let mut body = HelloFields(body);
-                let reason = Reason::from_code(body.take::<1>("reason")?[0]);
-                let len = usize::from(u16::from_le_bytes(body.take("length of text")?));
-                let text = body.text(len, TEXT_BYTES_MAX, "text")?;
+                let reason = Reason::from_code(body.try_get_u8()?);
+                let len = usize::from(body.try_get_u16_le()?);
+                let text = take_text(&mut body, len, TEXT_BYTES_MAX)?;
                 Ok(Greeting::Refusal { reason, text })
             }
-            CHALLENGE => Ok(Greeting::Challenge(HelloFields(body).take("nonce")?)),
-            PROOF => Ok(Greeting::Proof(HelloFields(body).take("proof")?)),
+            CHALLENGE => Ok(Greeting::Challenge(*body.first_chunk().ok_or(TRUNCATED)?)),
+            PROOF => Ok(Greeting::Proof(*body.first_chunk().ok_or(TRUNCATED)?)),
             LIST_REVOCATIONS => Ok(Greeting::ListRevocations),
             REVOKED_HOST => {
-                let host = HostId(u64::from_le_bytes(HelloFields(body).take("host")?));
+                let host = HostId(body.try_get_u64_le()?);
                 Ok(Greeting::Revoked(Revocation::Host(host)))
             }
-            REVOKED_KEY => Ok(Greeting::Revoked(Revocation::Key(PeerKey(HelloFields(body).take("key")?)))),
+            REVOKED_KEY => {
+                Ok(Greeting::Revoked(Revocation::Key(PeerKey(*body.first_chunk().ok_or(TRUNCATED)?))))
+            }
             _ => Err(GreetingError::Malformed("its type is unknown")),
         }
     }
@@ -298,34 +300,32 @@ impl Hello {
         body
     }
 
-    fn decode(body: &[u8]) -> Result<Hello, GreetingError> {
-        let mut body = HelloFields(body);
-        let version_min = u16::from_le_bytes(body.take("versions")?);
-        let version_max = u16::from_le_bytes(body.take("versions")?);
+    fn decode(mut body: &[u8]) -> Result<Hello, GreetingError> {
+        let version_min = body.try_get_u16_le()?;
+        let version_max = body.try_get_u16_le()?;
         if version_max < version_min {
             return Err(GreetingError::Malformed("its maximum version is lower than its minimum version"));
         }
-        let mut number = |what| body.take(what).map(u64::from_le_bytes);
         let identity = Identity {
-            cell: CellId(number("cell")?),
-            host: HostId(number("host")?),
-            store: StoreId(number("store")?),
+            cell: CellId(body.try_get_u64_le()?),
+            host: HostId(body.try_get_u64_le()?),
+            store: StoreId(body.try_get_u64_le()?),
         };
-        let incarnation = number("life")?;
-        let expected = Some(HostId(number("expected host")?)).filter(|host| host.0 != 0);
-        let (number, catalog) = (number("number")?, number("catalog")?);
-        let ip = IpAddr::from(body.take::<16>("address")?).to_canonical();
-        let advertised = SocketAddr::new(ip, u16::from_le_bytes(body.take("port")?));
-        let len = usize::from(body.take::<1>("length of build")?[0]);
+        let incarnation = body.try_get_u64_le()?;
+        let expected = Some(HostId(body.try_get_u64_le()?)).filter(|host| host.0 != 0);
+        let (number, catalog) = (body.try_get_u64_le()?, body.try_get_u64_le()?);
+        let ip = Ipv6Addr::from_bits(body.try_get_u128()?).to_canonical();
+        let advertised = SocketAddr::new(ip, body.try_get_u16_le()?);
+        let len = usize::from(body.try_get_u8()?);
         if BUILD_BYTES_MAX < len {
             return Err(GreetingError::Malformed("its build string is too long"));
         }
-        let build = body.text(len, BUILD_BYTES_MAX, "build")?;
-        let (mark, known) = (body.mark()?, body.mark()?);
-        let route = match (body.take("route")?, HostId(u64::from_le_bytes(body.take("route")?))) {
-            ([0], _) => Route::Direct,
-            ([1], host) => Route::TunnelTo(host),
-            ([2], host) => Route::Via(host),
+        let build = take_text(&mut body, len, BUILD_BYTES_MAX)?;
+        let (mark, known) = (take_mark(&mut body)?, take_mark(&mut body)?);
+        let route = match (body.try_get_u8()?, HostId(body.try_get_u64_le()?)) {
+            (0, _) => Route::Direct,
+            (1, host) => Route::TunnelTo(host),
+            (2, host) => Route::Via(host),
             _ => return Err(GreetingError::Malformed("its route is unknown")),
         };
         Ok(Hello {
@@ -345,31 +345,26 @@ impl Hello {
     }
 }
 
-/// Reads fields from the front of a body.
-struct HelloFields<'a>(&'a [u8]);
+const TRUNCATED: GreetingError = GreetingError::Malformed("it is truncated");
 
-impl HelloFields<'_> {
-    fn take<const N: usize>(&mut self, what: &'static str) -> Result<[u8; N], GreetingError> {
-        let (field, rest) = self.0.split_first_chunk().ok_or(GreetingError::Malformed(what))?;
-        self.0 = rest;
-        Ok(*field)
+impl From<TryGetError> for GreetingError {
+    fn from(_: TryGetError) -> GreetingError {
+        TRUNCATED
     }
+}
 
-    /// Reads a disk mark. Returns `None` if the field is empty.
-    fn mark(&mut self) -> Result<Option<Mark>, GreetingError> {
-        let mut number = || self.take("mark").map(u64::from_le_bytes);
-        let mark = Mark { store: StoreId(number()?), number: number()?, id: number()? };
-        Ok(Some(mark).filter(|mark| *mark != Mark::default()))
-    }
+/// Reads a disk mark. Returns `None` if the field is empty.
+fn take_mark(body: &mut &[u8]) -> Result<Option<Mark>, GreetingError> {
+    let store = StoreId(body.try_get_u64_le()?);
+    let mark = Mark { store, number: body.try_get_u64_le()?, id: body.try_get_u64_le()? };
+    Ok(Some(mark).filter(|mark| *mark != Mark::default()))
+}
 
-    /// Reads text from another process for logs. Control characters are replaced, and the result is
-    /// truncated to `max` bytes.
-    fn text(&mut self, len: usize, max: usize, what: &'static str) -> Result<String, GreetingError> {
-        let (text, rest) = self.0.split_at_checked(len).ok_or(GreetingError::Malformed(what))?;
-        self.0 = rest;
-        let text = String::from_utf8_lossy(text);
-        Ok(cut(&printable(&text), max).to_owned())
-    }
+/// Reads text from another process for logs. Control characters are replaced, and the result is
+/// truncated to `max` bytes.
+fn take_text(body: &mut &[u8], len: usize, max: usize) -> Result<String, GreetingError> {
+    let text = String::from_utf8_lossy(body.split_off(..len).ok_or(TRUNCATED)?);
+    Ok(cut(&printable(&text), max).to_owned())
 }
 
 /// The fuzz target: every greeting that decodes must survive a round trip.

@@ -24,7 +24,7 @@
 
 use crate::hello::{TEXT_BYTES_MAX, encode_refusal};
 use crate::refusal::Reason;
-use bytes::{BufMut, BytesMut};
+use bytes::{Buf as _, BufMut, BytesMut, TryGetError};
 
 /// The maximum number of body bytes in one frame. A frame of this size delays others by about 0.3
 /// ms on a gigabit link.
@@ -196,62 +196,71 @@ impl<'a> Frame<'a> {
         if checksummed && crc32c::crc32c(body) != checksum {
             return Err(FrameError::Checksum);
         }
-        Ok(Some((Frame::decode_body(body)?, HEAD_BYTES + len)))
+        let kind = body[0];
+        let frame = Frame::decode_fields(kind, &body[1..]).map_err(|_| FrameError::Malformed(kind))?;
+        Ok(Some((frame.ok_or(FrameError::Kind(kind))?, HEAD_BYTES + len)))
     }
 
-    fn decode_body(body: &'a [u8]) -> Result<Frame<'a>, FrameError> {
-        let mut fields = Fields { kind: body[0], rest: &body[1..] };
-        let frame = match fields.kind {
-            1 => Frame::Ordered { more: fields.flag()?, chunk: fields.chunk()? },
+    /// Returns `None` if the kind is unknown.
+    fn decode_fields(kind: u8, mut fields: &'a [u8]) -> Result<Option<Frame<'a>>, MalformedField> {
+        let frame = match kind {
+            1 => {
+                let more = bool::try_from(fields.try_get_u8()?).map_err(|_| MalformedField)?;
+                Frame::Ordered { more, chunk: take_chunk(&mut fields)? }
+            }
             2 => Frame::Request {
-                id: fields.u64()?,
-                total: fields.u32()?,
-                service: fields.u8()?,
-                millis: fields.u32()?,
-                chunk: fields.chunk()?,
+                id: fields.try_get_u64_le()?,
+                total: fields.try_get_u32_le()?,
+                service: fields.try_get_u8()?,
+                millis: fields.try_get_u32_le()?,
+                chunk: take_chunk(&mut fields)?,
             },
             3 => Frame::Stream {
-                id: fields.u64()?,
-                total: fields.u32()?,
-                service: fields.u8()?,
-                credit: fields.u32()?,
-                chunk: fields.chunk()?,
+                id: fields.try_get_u64_le()?,
+                total: fields.try_get_u32_le()?,
+                service: fields.try_get_u8()?,
+                credit: fields.try_get_u32_le()?,
+                chunk: take_chunk(&mut fields)?,
             },
-            4 => Frame::CallChunk { id: fields.u64()?, chunk: fields.chunk()? },
+            4 => Frame::CallChunk { id: fields.try_get_u64_le()?, chunk: take_chunk(&mut fields)? },
             5 => {
-                let (id, total) = (fields.u64()?, fields.u32()?);
-                let status = match fields.u8()? {
+                let (id, total) = (fields.try_get_u64_le()?, fields.try_get_u32_le()?);
+                let status = match fields.try_get_u8()? {
                     0 => Status::Done,
                     1 => Status::Failed,
                     2 => Status::NotTaken,
-                    _ => return Err(FrameError::Malformed(5)),
+                    _ => return Err(MalformedField),
                 };
-                Frame::Reply { id, total, status, chunk: fields.chunk()? }
+                Frame::Reply { id, total, status, chunk: take_chunk(&mut fields)? }
             }
-            6 => Frame::Item { id: fields.u64()?, total: fields.u32()?, chunk: fields.chunk()? },
-            7 => Frame::ReplyChunk { id: fields.u64()?, chunk: fields.chunk()? },
-            8 => Frame::Cancel { id: fields.u64()? },
-            9 => Frame::Credit { id: fields.u64()?, bytes: fields.u32()? },
-            10 => Frame::Ping { sent: fields.u64()? },
-            11 => Frame::Pong { sent: fields.u64()?, wall: fields.u64()? },
+            6 => Frame::Item {
+                id: fields.try_get_u64_le()?,
+                total: fields.try_get_u32_le()?,
+                chunk: take_chunk(&mut fields)?,
+            },
+            7 => Frame::ReplyChunk { id: fields.try_get_u64_le()?, chunk: take_chunk(&mut fields)? },
+            8 => Frame::Cancel { id: fields.try_get_u64_le()? },
+            9 => Frame::Credit { id: fields.try_get_u64_le()?, bytes: fields.try_get_u32_le()? },
+            10 => Frame::Ping { sent: fields.try_get_u64_le()? },
+            11 => Frame::Pong { sent: fields.try_get_u64_le()?, wall: fields.try_get_u64_le()? },
             12 => Frame::Retire,
             13 => Frame::Retired,
             14 => {
-                let reason = Reason::from_code(fields.u8()?);
-                let [low, high] = [fields.u8()?, fields.u8()?];
-                let text = std::str::from_utf8(fields.chunk()?).map_err(|_| FrameError::Malformed(14))?;
-                if TEXT_BYTES_MAX < text.len() || text.len() != usize::from(u16::from_le_bytes([low, high])) {
-                    return Err(FrameError::Malformed(14));
+                let reason = Reason::from_code(fields.try_get_u8()?);
+                let length = usize::from(fields.try_get_u16_le()?);
+                let text = std::str::from_utf8(take_chunk(&mut fields)?).map_err(|_| MalformedField)?;
+                if TEXT_BYTES_MAX < text.len() || text.len() != length {
+                    return Err(MalformedField);
                 }
                 Frame::Refusal { reason, text }
             }
             15 => Frame::OneWay {
-                id: fields.u64()?,
-                total: fields.u32()?,
-                service: fields.u8()?,
-                chunk: fields.chunk()?,
+                id: fields.try_get_u64_le()?,
+                total: fields.try_get_u32_le()?,
+                service: fields.try_get_u8()?,
+                chunk: take_chunk(&mut fields)?,
             },
-            kind => return Err(FrameError::Kind(kind)),
+            _ => return Ok(None),
         };
         // The first part cannot be longer than the whole body. Empty parts are invalid, because a
         // peer could send them forever.
@@ -267,48 +276,22 @@ impl<'a> Frame<'a> {
             Frame::Ordered { more, chunk } => !more || !chunk.is_empty(),
             _ => true,
         };
-        if sound && fields.rest.is_empty() { Ok(frame) } else { Err(FrameError::Malformed(fields.kind)) }
+        if sound && fields.is_empty() { Ok(Some(frame)) } else { Err(MalformedField) }
     }
 }
 
-/// Reads fields from the front of a frame's body.
-struct Fields<'a> {
-    kind: u8,
-    rest: &'a [u8],
+/// A field of a frame is truncated or invalid.
+struct MalformedField;
+
+impl From<TryGetError> for MalformedField {
+    fn from(_: TryGetError) -> MalformedField {
+        MalformedField
+    }
 }
 
-impl<'a> Fields<'a> {
-    fn take<const N: usize>(&mut self) -> Result<[u8; N], FrameError> {
-        let (field, rest) = self.rest.split_first_chunk().ok_or(FrameError::Malformed(self.kind))?;
-        self.rest = rest;
-        Ok(*field)
-    }
-
-    fn u8(&mut self) -> Result<u8, FrameError> {
-        self.take().map(|[byte]: [u8; 1]| byte)
-    }
-
-    fn flag(&mut self) -> Result<bool, FrameError> {
-        match self.u8()? {
-            0 => Ok(false),
-            1 => Ok(true),
-            _ => Err(FrameError::Malformed(self.kind)),
-        }
-    }
-
-    fn u32(&mut self) -> Result<u32, FrameError> {
-        self.take().map(u32::from_le_bytes)
-    }
-
-    fn u64(&mut self) -> Result<u64, FrameError> {
-        self.take().map(u64::from_le_bytes)
-    }
-
-    /// The remaining bytes.
-    fn chunk(&mut self) -> Result<&'a [u8], FrameError> {
-        let chunk = std::mem::take(&mut self.rest);
-        if chunk.len() <= CHUNK_BYTES_MAX { Ok(chunk) } else { Err(FrameError::Malformed(self.kind)) }
-    }
+/// Takes the remaining bytes of a frame.
+fn take_chunk<'a>(fields: &mut &'a [u8]) -> Result<&'a [u8], MalformedField> {
+    if fields.len() <= CHUNK_BYTES_MAX { Ok(std::mem::take(fields)) } else { Err(MalformedField) }
 }
 
 /// Fuzz target: every valid frame must re-encode to the same bytes, apart from the rejection

@@ -283,24 +283,17 @@ impl Reader {
         (count as usize).min(self.0.len() / bytes_min)
     }
 
-    fn need(&self, bytes: usize, what: &'static str) -> Result<(), EntryError> {
-        if self.0.len() < bytes { Err(EntryError::Malformed { what }) } else { Ok(()) }
-    }
     pub(crate) fn u8(&mut self, what: &'static str) -> Result<u8, EntryError> {
-        self.need(1, what)?;
-        Ok(self.0.get_u8())
+        self.0.try_get_u8().map_err(|_| EntryError::Malformed { what })
     }
     pub(crate) fn u16(&mut self, what: &'static str) -> Result<u16, EntryError> {
-        self.need(2, what)?;
-        Ok(self.0.get_u16_le())
+        self.0.try_get_u16_le().map_err(|_| EntryError::Malformed { what })
     }
     pub(crate) fn u32(&mut self, what: &'static str) -> Result<u32, EntryError> {
-        self.need(4, what)?;
-        Ok(self.0.get_u32_le())
+        self.0.try_get_u32_le().map_err(|_| EntryError::Malformed { what })
     }
     pub(crate) fn u64(&mut self, what: &'static str) -> Result<u64, EntryError> {
-        self.need(8, what)?;
-        Ok(self.0.get_u64_le())
+        self.0.try_get_u64_le().map_err(|_| EntryError::Malformed { what })
     }
     pub(crate) fn bytes(
         &mut self,
@@ -308,10 +301,9 @@ impl Reader {
         max: usize,
         what: &'static str,
     ) -> Result<Bytes, EntryError> {
-        if max < bytes {
+        if max.min(self.0.len()) < bytes {
             return Err(EntryError::Malformed { what });
         }
-        self.need(bytes, what)?;
         Ok(self.0.split_to(bytes))
     }
 }

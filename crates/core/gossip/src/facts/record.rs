@@ -11,7 +11,7 @@ use super::item::Item;
 use super::version::Version;
 use crate::addr::Addr;
 use crate::wire::{DecodeError, Reader, Writer};
-use bytes::Bytes;
+use bytes::{Buf as _, Bytes};
 use skein_model::HostId;
 use std::cmp::Ordering;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
@@ -42,17 +42,11 @@ pub fn entries(body: &[u8]) -> Entries<'_> {
     Entries { left: body }
 }
 
-impl<'a> Entries<'a> {
-    fn take(&mut self, count: usize) -> Option<&'a [u8]> {
-        let (taken, left) = self.left.split_at_checked(count)?;
-        self.left = left;
-        Some(taken)
-    }
-
+impl Entries<'_> {
     fn varint(&mut self) -> Option<u64> {
         let mut value = 0_u64;
         for shift in (0..64).step_by(7) {
-            let byte = *self.take(1)?.first()?;
+            let byte = self.left.try_get_u8().ok()?;
             value |= u64::from(byte & 0x7F) << shift;
             if byte < 0x80 {
                 return Some(value);
@@ -66,12 +60,12 @@ impl<'a> Iterator for Entries<'a> {
     type Item = Entry<'a>;
 
     fn next(&mut self) -> Option<Entry<'a>> {
-        let length = *self.take(1)?.first()?;
-        let key = std::str::from_utf8(self.take(usize::from(length))?).ok()?;
+        let length = self.left.try_get_u8().ok()?;
+        let key = std::str::from_utf8(self.left.split_off(..usize::from(length))?).ok()?;
         let counter = self.varint()?;
         let value = match self.varint()?.checked_sub(1) {
             None => None,
-            Some(length) => Some(self.take(usize::try_from(length).ok()?)?),
+            Some(length) => Some(self.left.split_off(..usize::try_from(length).ok()?)?),
         };
         Some(Entry { key, counter, value })
     }

@@ -4,7 +4,7 @@
 use super::header::{self, VersionHeader, header_bytes, put_header};
 use super::origins::IndexEntry;
 use super::{Version, compression};
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::{Buf as _, BufMut, Bytes, BytesMut, TryGetError};
 use skein_model::{Origin, PatchFault, TableId, Ttl, TxClock, TxId, Value, VersionInfo};
 
 /// The format version of the key and value encodings, stored in `Meta`.
@@ -32,6 +32,12 @@ pub enum DecodeError {
     /// The value cannot be decompressed.
     #[error("its value cannot be decompressed")]
     Compressed,
+}
+
+impl From<TryGetError> for DecodeError {
+    fn from(_: TryGetError) -> DecodeError {
+        DecodeError::Short
+    }
 }
 
 /// A decoded `Head` or `Past` value. Does not retain the encoded bytes.
@@ -456,28 +462,20 @@ impl TxRecord {
 
     /// Decodes a stored record; extra bytes are an error.
     pub fn decode(encoded: &[u8]) -> Result<TxRecord, DecodeError> {
-        fn word<const N: usize>(rest: &mut &[u8]) -> Result<[u8; N], DecodeError> {
-            let (word, after) = rest.split_first_chunk::<N>().ok_or(DecodeError::Short)?;
-            *rest = after;
-            Ok(*word)
-        }
-        let rest = &mut &*encoded;
-        let [kind] = word(rest)?;
-        let fingerprint = u64::from_le_bytes(word(rest)?);
-        let decided_at = TxClock(u64::from_le_bytes(word(rest)?));
+        let mut rest = encoded;
+        let kind = rest.try_get_u8()?;
+        let fingerprint = rest.try_get_u64_le()?;
+        let decided_at = TxClock(rest.try_get_u64_le()?);
         let outcome = match kind {
-            1 => TxOutcome::Committed(TxClock(u64::from_le_bytes(word(rest)?))),
-            2 => TxOutcome::Collision { op: u32::from_le_bytes(word(rest)?) },
-            3 => TxOutcome::Stale {
-                op: u32::from_le_bytes(word(rest)?),
-                latest: TxClock(u64::from_le_bytes(word(rest)?)),
-            },
+            1 => TxOutcome::Committed(TxClock(rest.try_get_u64_le()?)),
+            2 => TxOutcome::Collision { op: rest.try_get_u32_le()? },
+            3 => TxOutcome::Stale { op: rest.try_get_u32_le()?, latest: TxClock(rest.try_get_u64_le()?) },
             4 => TxOutcome::Aborted,
-            5 => TxOutcome::GivenUp { attempt: u32::from_le_bytes(word(rest)?) },
+            5 => TxOutcome::GivenUp { attempt: rest.try_get_u32_le()? },
             6 => {
-                let (op, code) = (u32::from_le_bytes(word(rest)?), u64::from(word::<1>(rest)?[0]));
+                let (op, code) = (rest.try_get_u32_le()?, u64::from(rest.try_get_u8()?));
                 let has_index = PatchFault::of_code(code).and_then(PatchFault::index).is_some();
-                let index = if has_index { u32::from_le_bytes(word(rest)?) } else { 0 };
+                let index = if has_index { rest.try_get_u32_le()? } else { 0 };
                 let why = PatchFault::of_code(u64::from(index) << 8 | code).ok_or(DecodeError::Unknown)?;
                 TxOutcome::Unchanged { op, why }
             }

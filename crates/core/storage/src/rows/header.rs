@@ -11,7 +11,7 @@
 //! The fields appear in the order of their flags. A tombstone has neither media type nor TTL.
 
 use super::codec::DecodeError;
-use bytes::{BufMut, BytesMut};
+use bytes::{Buf as _, BufMut, BytesMut};
 use skein_model::access::UserNumber;
 use skein_model::{ContentType, Origin, SiteId, Ttl, TxClock, Value, VersionInfo};
 
@@ -53,12 +53,11 @@ impl VersionHeader {
     /// Like [`VersionHeader::decode`], for a version whose value may be compressed.
     pub(super) fn decode_stored(encoded: &[u8]) -> Result<(VersionHeader, usize), DecodeError> {
         let mut rest = encoded;
-        let [flags] = take(&mut rest)?;
+        let flags = rest.try_get_u8()?;
         let is_live = is_live(flags)?;
         let content_type = if flags & MEDIA_TYPE != 0 {
-            let length = usize::from(u16::from_le_bytes(take(&mut rest)?));
-            let (media_type, after) = rest.split_at_checked(length).ok_or(DecodeError::Short)?;
-            rest = after;
+            let length = usize::from(rest.try_get_u16_le()?);
+            let media_type = rest.split_off(..length).ok_or(DecodeError::Short)?;
             let media_type = std::str::from_utf8(media_type).map_err(|_| DecodeError::MediaType)?;
             Some(if flags & LARGE == 0 { ContentType::Other } else { ContentType::Large }(media_type.into()))
         } else {
@@ -66,21 +65,18 @@ impl VersionHeader {
         };
         let author = match flags & AUTHOR {
             0 => None,
-            _ => Some(UserNumber(u32::from_le_bytes(take(&mut rest)?))),
+            _ => Some(UserNumber(rest.try_get_u32_le()?)),
         };
         let mut ttl = match flags & TTL {
             0 => None,
-            _ => Some(Ttl::of_bits(u32::from_le_bytes(take(&mut rest)?))),
+            _ => Some(Ttl::of_bits(rest.try_get_u32_le()?)),
         };
         let origin = match flags & ORIGIN {
             0 => None,
-            _ => Some(Origin {
-                time: TxClock(u64::from_le_bytes(take(&mut rest)?)),
-                site: SiteId(u64::from_le_bytes(take(&mut rest)?)),
-            }),
+            _ => Some(Origin { time: TxClock(rest.try_get_u64_le()?), site: SiteId(rest.try_get_u64_le()?) }),
         };
         if let Some(ttl) = ttl.as_mut().filter(|_| flags & DEADLINE != 0) {
-            ttl.deadline = TxClock(u64::from_le_bytes(take(&mut rest)?));
+            ttl.deadline = TxClock(rest.try_get_u64_le()?);
         }
         let header = VersionHeader { content_type, info: VersionInfo { author, ttl, origin } };
         Ok((header, encoded.len() - rest.len()))
@@ -95,12 +91,6 @@ pub(super) fn is_live(flags: u8) -> Result<bool, DecodeError> {
     let of_value = LIVE | MEDIA_TYPE | TTL | COMPRESSED | large | deadline;
     let known = AUTHOR | ORIGIN | if is_live { of_value } else { 0 };
     if flags & !known == 0 { Ok(is_live) } else { Err(DecodeError::Unknown) }
-}
-
-fn take<const N: usize>(rest: &mut &[u8]) -> Result<[u8; N], DecodeError> {
-    let (field, after) = rest.split_first_chunk::<N>().ok_or(DecodeError::Short)?;
-    *rest = after;
-    Ok(*field)
 }
 
 /// The number of bytes that [`put_header`] writes.

@@ -15,6 +15,7 @@
 use super::check::{damaged, io_error};
 use crate::disk::shown;
 use crate::engine::EngineError;
+use bytes::Buf as _;
 use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom};
 use std::path::{Path, PathBuf};
@@ -34,9 +35,9 @@ pub(super) struct TableList {
 pub(super) fn read_current(tree: &Path) -> Result<TableList, EngineError> {
     let current = tree.join("current");
     let bytes = std::fs::read(&current).map_err(|e| io_error("read", &current, e))?;
-    let mut reader = Fields(&bytes);
-    let (Some(id), Some(expected), Some(0), true) =
-        (reader.u64(), reader.u128(), reader.u8(), reader.0.is_empty())
+    let mut reader = &bytes[..];
+    let (Ok(id), Ok(expected), Ok(0), true) =
+        (reader.try_get_u64_le(), reader.try_get_u128_le(), reader.try_get_u8(), reader.is_empty())
     else {
         return Err(damaged(&current, "expected 25 bytes ending in a zero byte"));
     };
@@ -66,24 +67,27 @@ fn listed_tables(file: &[u8]) -> Option<Vec<u64>> {
     let (trailer_at, trailer) =
         (file.len().checked_sub(TRAILER_BYTES)?, file.get(file.len() - TRAILER_BYTES..)?);
     let (contents_at, _) = parse_trailer(trailer, trailer_at as u64).ok()?;
-    let mut contents = Fields(file.get(usize::try_from(contents_at).ok()?..trailer_at)?);
-    contents.take(4)?;
+    let mut contents = file.get(usize::try_from(contents_at).ok()?..trailer_at)?.get(4..)?;
     let mut section = None;
-    for _ in 0..contents.u32()? {
-        let (at, length, name_bytes) = (contents.u64()?, contents.u64()?, contents.u16()?);
-        if contents.take(usize::from(name_bytes))? == b"tables" {
+    for _ in 0..contents.try_get_u32_le().ok()? {
+        let (at, length, name_bytes) = (
+            contents.try_get_u64_le().ok()?,
+            contents.try_get_u64_le().ok()?,
+            contents.try_get_u16_le().ok()?,
+        );
+        if contents.split_off(..usize::from(name_bytes))? == b"tables" {
             let at = usize::try_from(at).ok()?;
             section = file.get(at..at.checked_add(usize::try_from(length).ok()?)?);
         }
     }
-    let mut section = Fields(section?);
+    let mut section = section?;
     let mut ids = Vec::new();
-    for _ in 0..section.u8()? {
-        for _ in 0..section.u8()? {
-            for _ in 0..section.u32()? {
-                ids.push(section.u64()?);
+    for _ in 0..section.try_get_u8().ok()? {
+        for _ in 0..section.try_get_u8().ok()? {
+            for _ in 0..section.try_get_u32_le().ok()? {
+                ids.push(section.try_get_u64_le().ok()?);
                 // Skip the checksum type, the checksum and the base sequence number.
-                section.take(1 + 16 + 8)?;
+                section.split_off(..1 + 16 + 8)?;
             }
         }
     }
@@ -124,11 +128,10 @@ pub(super) fn check_footer(table: &Path) -> Result<(), EngineError> {
 /// Position and checksum of the table of contents, from the trailer at `trailer_at`.
 fn parse_trailer(trailer: &[u8], trailer_at: u64) -> Result<(u64, u128), &'static str> {
     const NOT_ONE: &str = "its trailer is invalid";
-    let mut fields = Fields(trailer);
-    if fields.take(6) != Some(b"SFA!\x01\x00") {
-        return Err(NOT_ONE);
-    }
-    let (Some(sum), Some(at), Some(bytes)) = (fields.u128(), fields.u64(), fields.u64()) else {
+    let mut fields = trailer.strip_prefix(b"SFA!\x01\x00").ok_or(NOT_ONE)?;
+    let (Ok(sum), Ok(at), Ok(bytes)) =
+        (fields.try_get_u128_le(), fields.try_get_u64_le(), fields.try_get_u64_le())
+    else {
         return Err(NOT_ONE);
     };
     if at.checked_add(bytes) != Some(trailer_at) || CONTENTS_BYTES_MAX < bytes {
@@ -150,39 +153,4 @@ pub(super) fn files_in(folder: &Path) -> Result<Vec<PathBuf>, EngineError> {
         Err(e) => return Err(io_error("list", folder, e)),
     };
     entries.map(|entry| entry.map(|entry| entry.path()).map_err(|e| io_error("list", folder, e))).collect()
-}
-
-/// Reads little-endian fields from the front of a slice. Reading past the end returns `None`.
-struct Fields<'a>(&'a [u8]);
-
-impl<'a> Fields<'a> {
-    fn take(&mut self, bytes: usize) -> Option<&'a [u8]> {
-        let (taken, rest) = self.0.split_at_checked(bytes)?;
-        self.0 = rest;
-        Some(taken)
-    }
-
-    fn array<const N: usize>(&mut self) -> Option<[u8; N]> {
-        self.take(N)?.try_into().ok()
-    }
-
-    fn u8(&mut self) -> Option<u8> {
-        self.array().map(u8::from_le_bytes)
-    }
-
-    fn u16(&mut self) -> Option<u16> {
-        self.array().map(u16::from_le_bytes)
-    }
-
-    fn u32(&mut self) -> Option<u32> {
-        self.array().map(u32::from_le_bytes)
-    }
-
-    fn u64(&mut self) -> Option<u64> {
-        self.array().map(u64::from_le_bytes)
-    }
-
-    fn u128(&mut self) -> Option<u128> {
-        self.array().map(u128::from_le_bytes)
-    }
 }

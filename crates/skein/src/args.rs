@@ -275,6 +275,9 @@ mod tests {
     fn a_time_is_a_number_or_a_date() {
         assert_eq!(parse_time("1436030454000000"), Ok(TxClock(1_436_030_454_000_000)));
         assert_eq!(parse_time("2015-07-04T17:20:54Z"), Ok(TxClock(1_436_030_454_000_000)));
+        assert_eq!(parse_time("2015-07-04 17:20:54"), Ok(TxClock(1_436_030_454_000_000)));
+        assert_eq!(parse_time("2015-07-04T17:20Z"), Ok(TxClock(1_436_030_400_000_000)));
+        assert_eq!(parse_time("2015-07-04"), Ok(TxClock(1_435_968_000_000_000)));
         assert!(parse_time("yesterday").is_err());
     }
 

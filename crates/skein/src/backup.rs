@@ -134,10 +134,7 @@ pub fn target_of_server(config: &CheckedConfig, dir: &Path) -> Result<Option<Tar
 
 /// A cell that is accessed through its admin port.
 struct Remote {
-    target: skein_cli::client::Target,
-    /// A pin may be renewed while a page request is in flight, so several connections may be
-    /// needed.
-    idle: Mutex<Vec<Connection>>,
+    admin: Connection,
     rate: CopyRate,
     /// The earliest time at which the rate limit allows the next page.
     next_page: Mutex<Instant>,
@@ -145,10 +142,9 @@ struct Remote {
 
 impl Remote {
     async fn send(&self, request: &Request) -> Result<Response, SourceError> {
-        let mut admin = locked(&self.idle).pop().unwrap_or_else(|| Connection::new(self.target.clone()));
+        let mut admin = self.admin.clone();
         let answer =
             admin.call(Call::new(Method::POST, "/admin/backups").body(source::encode(request)).slow()).await;
-        locked(&self.idle).push(admin);
         match answer.map_err(|error| SourceError::Unavailable(error.to_string()))? {
             answer if answer.status.is_server_error() || answer.status == 429 => {
                 Err(SourceError::Unavailable(answer.explanation()))
@@ -190,12 +186,7 @@ async fn create(
     let what = "cannot back up";
     let mut admin = connection(&args.admin, what)?;
     request(&mut admin, &args.admin, what, Call::new(Method::GET, "/admin/backup-schedule")).await?;
-    let source = Remote {
-        target: admin.into_target(),
-        idle: Mutex::default(),
-        rate,
-        next_page: Instant::now().into(),
-    };
+    let source = Remote { admin, rate, next_page: Instant::now().into() };
     let is_new =
         !target.target.contains("://") && matches!(Path::new(&target.target).try_exists(), Ok(false));
     let opened = match dry_run && is_new {

@@ -8,8 +8,8 @@
 use bytes::Bytes;
 use http::{Method, StatusCode};
 use skein_api::geo::document::GeoMember;
-use skein_cli::client::{Call, ClientError, Connection, HttpResponse, is_this_machine};
-use skein_client::{Address, Connector, Token};
+use skein_cli::client::{CONNECT_TIMEOUT, Call, ClientError, Connection, HttpResponse, is_this_machine};
+use skein_client::{Address, Connector, Token, UnknownCa};
 use skein_geo::{Links, RESPONSE_BYTES_MAX, is_refusal};
 use skein_model::locked;
 use std::collections::BTreeMap;
@@ -19,17 +19,12 @@ use std::pin::Pin;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use std::{fs, io};
-use tokio::time::{Instant, timeout};
+use tokio::time::Instant;
 
 /// How often the credentials are reloaded.
 const READ_EVERY: Duration = Duration::from_secs(1);
 /// The connect timeout used while there are other addresses to try.
 const CONNECT_WITHIN: Duration = Duration::from_secs(2);
-/// The idle timeout. Connections that have been idle for longer are not reused, because a firewall
-/// may have dropped them.
-const IDLE_FOR: Duration = Duration::from_secs(20);
-/// The maximum number of idle connections per cell.
-const IDLE_MAX: usize = 16;
 
 /// A peer's replication links.
 pub struct HttpLinks {
@@ -51,8 +46,8 @@ struct OtherCell {
     tls: Connector,
     /// The address to try first.
     preferred: Mutex<String>,
-    /// Open connections, each with its URL and the time of its last use.
-    idle: Mutex<Vec<(String, Instant, Connection)>>,
+    /// The connections to each URL whose last request succeeded.
+    pools: Mutex<BTreeMap<String, Connection>>,
 }
 
 /// A request to one address. If it fails, or the caller drops it at a deadline, subsequent requests
@@ -67,7 +62,7 @@ struct LinkAttempt<'a> {
 impl Drop for LinkAttempt<'_> {
     fn drop(&mut self) {
         if !self.has_succeeded {
-            locked(&self.cell.idle).retain(|(url, ..)| url != self.url);
+            locked(&self.cell.pools).remove(self.url);
         }
         let preferred = if self.has_succeeded { self.url } else { self.next };
         preferred.clone_into(&mut locked(&self.cell.preferred));
@@ -107,7 +102,9 @@ impl HttpLinks {
         for tried in 0..at.len() {
             let (url, next) = (&at[(first + tried) % at.len()], &at[(first + tried + 1) % at.len()]);
             let mut attempt = LinkAttempt { cell: &cell, url, next, has_succeeded: false };
-            match cell.call(url, &call, tried + 1 < at.len()).await {
+            let connect_timeout = if tried + 1 < at.len() { CONNECT_WITHIN } else { CONNECT_TIMEOUT };
+            let Ok(address) = address(url).map_err(|why| failures.push(why)) else { continue };
+            match cell.call(url, address, &call, connect_timeout).await {
                 // Another peer may be able to serve the request.
                 Ok(answer) if answer.status == StatusCode::OK && is_refusal(&answer.body) => {
                     refusal.get_or_insert(answer.body);
@@ -119,11 +116,13 @@ impl HttpLinks {
                 Ok(answer) => failures.push(format!("{url} {}", self.explain(&answer, group, name, &cell))),
                 // Replace the client library's advice to set `SKEIN_CA`, which applies to the
                 // command line but not to replication links.
-                Err(why) if why.contains("SKEIN_CA") => failures.push(format!(
-                    "the certificate of {url} is from an unknown CA; copy that cell's ca.pem to {}",
-                    self.file(name, "pem").display()
-                )),
-                Err(why) => failures.push(why),
+                Err(ClientError::Connect { source, .. }) if source.is::<UnknownCa>() => {
+                    failures.push(format!(
+                        "the certificate of {url} is from an unknown CA; copy that cell's ca.pem to {}",
+                        self.file(name, "pem").display()
+                    ))
+                }
+                Err(error) => failures.push(with_cause(error)),
             }
         }
         failures.sort();
@@ -164,53 +163,31 @@ impl OtherCell {
         }
         let tls =
             Connector::new(true, credentials.pem.is_some().then_some(pem)).map_err(|it| it.to_string())?;
-        Ok(Arc::new(OtherCell { credentials, tls, preferred: Mutex::default(), idle: Mutex::default() }))
+        Ok(Arc::new(OtherCell { credentials, tls, preferred: Mutex::default(), pools: Mutex::default() }))
     }
 
-    fn take_idle(&self, url: &str) -> Option<Connection> {
-        let mut idle = locked(&self.idle);
-        idle.retain(|(_, since, _)| since.elapsed() < IDLE_FOR);
-        let position = idle.iter().rposition(|(to, ..)| to == url)?;
-        Some(idle.remove(position).2)
-    }
-
-    async fn connect(&self, url: &str, has_others: bool) -> Result<Connection, String> {
-        let address = address(url)?;
-        let connector = if address.is_tls { self.tls.clone() } else { Connector::default() };
-        let token = self.credentials.token.as_deref().map(Token::from);
-        let mut connection = Connection::for_link(address, token, connector, RESPONSE_BYTES_MAX);
-        let opened = match has_others {
-            true => timeout(CONNECT_WITHIN, connection.open()).await,
-            false => Ok(connection.open().await),
-        };
-        opened
-            .map_err(|_| format!("cannot connect to {url} within {CONNECT_WITHIN:?}"))?
-            .map_err(with_cause)?;
-        Ok(connection)
-    }
-
-    async fn call(&self, url: &str, call: &Call, has_others: bool) -> Result<HttpResponse, String> {
-        let mut reused = self.take_idle(url);
-        loop {
-            let is_new = reused.is_none();
-            let mut connection = match reused.take() {
-                Some(connection) => connection,
-                None => self.connect(url, has_others).await?,
-            };
+    async fn call(
+        &self,
+        url: &str,
+        address: Address,
+        call: &Call,
+        connect_timeout: Duration,
+    ) -> Result<HttpResponse, ClientError> {
+        let pooled = locked(&self.pools).get(url).cloned();
+        if let Some(mut connection) = pooled {
             match connection.call(call.clone()).await {
-                // The server may have just closed this pooled connection, so try again. All link
+                // The server may have just closed a pooled connection, so try a new one. All link
                 // requests are safe to retry.
-                Err(ClientError::Broken { .. }) if !is_new => {}
-                Err(error) => return Err(with_cause(error)),
-                Ok(answer) => {
-                    let mut idle = locked(&self.idle);
-                    if idle.len() < IDLE_MAX {
-                        idle.push((url.to_owned(), Instant::now(), connection));
-                    }
-                    return Ok(answer);
-                }
+                Err(ClientError::Broken { .. }) => {}
+                result => return result,
             }
         }
+        let token = self.credentials.token.as_deref().map(Token::from);
+        let pool = self.tls.clone().into_pool(connect_timeout);
+        let mut connection = Connection::for_link(address, token, pool, RESPONSE_BYTES_MAX);
+        let response = connection.call(call.clone()).await?;
+        locked(&self.pools).insert(url.to_owned(), connection);
+        Ok(response)
     }
 }
 

@@ -51,7 +51,7 @@ pub struct NewTokenBody {
 
 /// The SHA-256 of a token's secret.
 pub fn hash(token: &AccessToken) -> SecretHash {
-    let digest = ring::digest::digest(&ring::digest::SHA256, token.secret.as_bytes());
+    let digest = aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, token.secret.as_bytes());
     let mut hash = [0; 32];
     hash.copy_from_slice(digest.as_ref());
     SecretHash(hash)

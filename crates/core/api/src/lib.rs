@@ -19,5 +19,6 @@ pub mod metrics;
 pub mod operating;
 pub mod peer_names;
 pub mod recovery;
+pub mod row_json;
 pub mod status;
 pub mod tables;

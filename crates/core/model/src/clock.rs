@@ -3,6 +3,9 @@
 
 use crate::limits::FUTURE_MAX_MICROS;
 use crate::number::{NumberError, parse_u64};
+use jiff::civil;
+use jiff::fmt::temporal::Pieces;
+use jiff::tz::Offset;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::str::FromStr;
@@ -50,33 +53,35 @@ impl fmt::Debug for TxClock {
 
 impl FromStr for TxClock {
     type Err = NumberError;
-    /// Parses microseconds since the Unix epoch, or an RFC 3339 timestamp.
+    /// Parses microseconds since the Unix epoch, or an ISO 8601 date with an optional time and
+    /// offset. The time defaults to midnight, and the offset to UTC.
     fn from_str(text: &str) -> Result<Self, NumberError> {
         match text.as_bytes().get(4) {
-            Some(b'-') => parse_rfc3339(text).ok_or(NumberError::BadDate),
+            Some(b'-') => parse_date(text).ok_or(NumberError::BadDate),
             _ => parse_u64(text).map(TxClock),
         }
     }
 }
 
-/// Parses an RFC 3339 timestamp, truncated to microseconds. A space is accepted for the `+` in an
-/// offset, because query strings decode `+` as a space.
-fn parse_rfc3339(text: &str) -> Option<TxClock> {
-    let text = text.to_ascii_uppercase();
-    let (local, offset) = match text.strip_suffix('Z') {
-        Some(local) => (local, "+00:00"),
-        None => text.split_at_checked(text.len().checked_sub(6)?)?,
+/// Parses a date with an optional time and offset, truncated to microseconds.
+fn parse_date(text: &str) -> Option<TxClock> {
+    let mut text = match text.rsplit_once(' ') {
+        // Query strings decode the `+` of an offset as a space.
+        Some((local, offset)) if local.contains(':') => format!("{local}+{offset}"),
+        _ => text.to_owned(),
     };
-    let two_digits =
-        |high: u8, low: u8| Some(char::from(high).to_digit(10)? * 10 + char::from(low).to_digit(10)?);
-    let &[sign @ (b'+' | b' ' | b'-'), h0, h1, b':', m0, m1] = offset.as_bytes() else { return None };
-    let (hours, minutes) =
-        (two_digits(h0, h1).filter(|it| *it < 24)?, two_digits(m0, m1).filter(|it| *it < 60)?);
-    let offset = u64::from(hours * 60 + minutes) * 60_000_000;
-    let is_local_time = local.get(19..)?.bytes().all(|byte| byte == b'.' || byte.is_ascii_digit());
-    let time = humantime::parse_rfc3339_weak(local).ok().filter(|_| is_local_time)?;
-    let micros = u64::try_from(time.duration_since(std::time::UNIX_EPOCH).ok()?.as_micros()).ok()?;
-    if sign == b'-' { micros.checked_add(offset) } else { micros.checked_sub(offset) }.map(TxClock)
+    // A fraction may have any number of digits, but `jiff` takes one to nine.
+    if let Some(start) = text.find('.').map(|point| point + 1) {
+        let digits = text[start..].bytes().take_while(u8::is_ascii_digit).count();
+        text.replace_range(start + digits.min(6)..start + digits, "0");
+    }
+    // The name of a zone would otherwise be ignored.
+    let pieces = Pieces::parse(&text).ok().filter(|pieces| pieces.time_zone_annotation().is_none())?;
+    let offset = pieces.to_numeric_offset().unwrap_or(Offset::UTC).duration_since(Offset::UTC);
+    // A `jiff::Timestamp` cannot hold 9999-12-31, which is a common way to say "never".
+    let local = pieces.date().to_datetime(pieces.time().unwrap_or_default());
+    let since_epoch = local.duration_since(civil::date(1970, 1, 1).into()) - offset;
+    u64::try_from(since_epoch.as_micros()).ok().filter(|_| offset.abs().as_hours() < 24).map(TxClock)
 }
 
 /// A request contains a timestamp that is too far ahead of the cell's clock.
@@ -149,12 +154,15 @@ mod tests {
             "2014-06-18T22:25:58.674001Z",
             "2014-06-19t00:55:58.6740019+02:30",
             "2014-06-18 21:25:58.674001-01:00",
+            "2014-06-18 23:25:58.674001 01:00",
+            "2014-06-18T22:25:58.674001999999999z",
         ] {
             assert_eq!(text.parse(), Ok(TxClock(1_403_130_358_674_001)), "{text}");
         }
         for text in [
-            "2014-06-18",
-            "2014-06-18T22:25:58",
+            "2014-06",
+            "2014-06-18T22:25:58[Europe/Oslo]",
+            "2014-06-18 22 10",
             "2014-06-18T22:25:58ZZ",
             "2014-02-30T00:00:00Z",
             "2014-06-18T22:25:58+24:00",
@@ -162,6 +170,30 @@ mod tests {
             "2014-éééé",
         ] {
             assert_eq!(text.parse::<TxClock>(), Err(NumberError::BadDate), "{text}");
+        }
+    }
+
+    #[test]
+    fn a_time_defaults_to_midnight_and_utc() {
+        for (text, seconds) in [
+            ("2027-01-09", 1_799_452_800),
+            ("2027-01-09T16:39Z", 1_799_512_740),
+            ("2027-01-09 16:39", 1_799_512_740),
+            ("2027-01-09T16:39:00", 1_799_512_740),
+            ("2027-01-09T17:39 01:00", 1_799_512_740),
+        ] {
+            assert_eq!(text.parse(), Ok(TxClock(seconds * 1_000_000)), "{text}");
+        }
+    }
+
+    #[test]
+    fn leap_seconds_and_the_first_and_last_dates_are_accepted() {
+        for (text, seconds) in [
+            ("2016-12-31T23:59:60Z", 1_483_228_799),
+            ("1970-01-01T00:00:00.Z", 0),
+            ("9999-12-31T23:59:59Z", 253_402_300_799),
+        ] {
+            assert_eq!(text.parse(), Ok(TxClock(seconds * 1_000_000)), "{text}");
         }
     }
 

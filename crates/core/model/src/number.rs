@@ -12,8 +12,8 @@ pub enum NumberError {
     /// The number needs more than 64 bits.
     #[error("the number does not fit in 64 bits")]
     TooLarge,
-    /// A timestamp begins like a date, but does not follow RFC 3339.
-    #[error("a date must include a time and a time zone, as in 2026-03-01T12:00:00Z")]
+    /// A timestamp begins like a date, but is not a valid one.
+    #[error("it is not a date since 1970, such as 2026-03-01 or 2026-03-01T12:00:00Z")]
     BadDate,
 }
 

@@ -241,6 +241,28 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn the_key_exchange_is_post_quantum_unless_the_client_lacks_it() {
+        use rustls::NamedGroup::{X25519, X25519MLKEM768};
+        let ca = make_ca().unwrap();
+        let https = make(&ca, "db1.example");
+        let current = rustls::crypto::aws_lc_rs::default_provider();
+        let mut classical = current.clone();
+        classical.kx_groups.retain(|group| group.name() == X25519);
+        for (provider, expected) in [(current, X25519MLKEM768), (classical, X25519)] {
+            let config = rustls::ClientConfig::builder_with_provider(provider.into())
+                .with_safe_default_protocol_versions()
+                .unwrap()
+                .with_root_certificates(roots(&ca.certificate).unwrap())
+                .with_no_client_auth();
+            let connector = tokio_rustls::TlsConnector::from(Arc::new(config));
+            let (near, far) = tokio::io::duplex(1 << 16);
+            let connecting = connector.connect("db1.example".try_into().unwrap(), near);
+            let (client, _server) = tokio::join!(connecting, https.accept(far));
+            assert_eq!(client.unwrap().get_ref().1.negotiated_key_exchange_group().unwrap().name(), expected);
+        }
+    }
+
+    #[tokio::test]
     async fn alpn_prefers_http2() {
         let ca = make_ca().unwrap();
         let https = make(&ca, "db1.example");

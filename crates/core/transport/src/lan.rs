@@ -85,7 +85,7 @@ pub fn own_address(listen: IpAddr) -> Option<IpAddr> {
 }
 
 /// The wildcard address of the same family, with any port.
-pub(crate) fn any_like(ip: IpAddr) -> SocketAddr {
+fn any_like(ip: IpAddr) -> SocketAddr {
     let any: IpAddr = if ip.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
     SocketAddr::new(any, 0)
 }

@@ -1,8 +1,8 @@
 //! HMAC-SHA256 authentication with an optional pre-shared key (the secret) that is common to all
 //! peers in a cell.
 
-use ring::hmac;
-use ring::rand::{SecureRandom, SystemRandom};
+use aws_lc_rs::hmac;
+use aws_lc_rs::rand::{SecureRandom, SystemRandom};
 use std::{fmt, io};
 
 /// A random number that is used once.

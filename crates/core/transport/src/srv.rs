@@ -1,22 +1,19 @@
-//! DNS-based peer discovery using hostnames and SRV records. The system resolver does not support
-//! SRV records, so this module queries the name servers in `/etc/resolv.conf` directly.
+//! DNS-based peer discovery using hostnames and SRV records (RFC 2782). The system resolver does
+//! not support SRV records, so `hickory-resolver` queries the system's name servers for them.
 
-use crate::lan::any_like;
-use crate::secret::nonce;
 use futures_util::future::join_all;
-use simple_dns::rdata::RData;
-use simple_dns::{CLASS, Name, Packet, PacketFlag, Question, RCODE, TYPE};
-use std::io;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use hickory_resolver::config::{ResolveHosts, ResolverConfig, ResolverOpts};
+use hickory_resolver::net::NetError;
+use hickory_resolver::net::runtime::TokioRuntimeProvider;
+use hickory_resolver::proto::rr::RData;
+use hickory_resolver::system_conf::read_system_conf;
+use hickory_resolver::{Resolver, TokioResolver};
+use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::{TcpStream, UdpSocket, lookup_host};
-use tokio::time::timeout;
+use tokio::net::lookup_host;
 
-const RESOLV_CONF: &str = "/etc/resolv.conf";
-const DNS_PORT: u16 = 53;
-/// The timeout for one query to one name server.
-const WITHIN: Duration = Duration::from_millis(1500);
+/// The timeout for one query.
+const QUERY_TIMEOUT: Duration = Duration::from_millis(1500);
 /// The maximum number of SRV targets to resolve per service.
 const TARGETS_MAX: usize = 16;
 
@@ -35,147 +32,54 @@ pub async fn addresses_of(name: &str) -> Result<Vec<SocketAddr>, String> {
     if !is_service_name(name) {
         return Ok(lookup_host(name).await.map_err(|error| error.to_string())?.collect());
     }
-    // If the file is missing, default to a name server on localhost.
-    let conf = tokio::task::spawn_blocking(|| std::fs::read_to_string(RESOLV_CONF)).await;
-    Resolver::parse(&conf.ok().and_then(Result::ok).unwrap_or_default()).addresses(name).await
+    let system = || read_system_conf().and_then(|(config, options)| resolver(config, options));
+    let resolver = tokio::task::spawn_blocking(system).await.map_err(|error| error.to_string())?;
+    let resolver = resolver.map_err(|error| format!("cannot read the system's DNS settings: {error}"))?;
+    service_addresses(&resolver, name).await
 }
 
-/// An SRV record. Records sort in order of preference.
-#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct SrvTarget {
-    priority: u16,
-    host: String,
-    port: u16,
+/// A resolver that queries all name servers at once, so that a silent one hides no other.
+fn resolver(config: ResolverConfig, mut options: ResolverOpts) -> Result<TokioResolver, NetError> {
+    let (domain, search, mut servers) = config.into_parts();
+    for server in &mut servers {
+        // A public name server may deny a private name before the private server responds.
+        server.trust_negative_responses = false;
+    }
+    options.num_concurrent_reqs = servers.len();
+    options.timeout = QUERY_TIMEOUT;
+    // Discovery repeats a failed lookup.
+    options.attempts = 0;
+    options.use_hosts_file = ResolveHosts::Never;
+    let config = ResolverConfig::from_parts(domain, search, servers);
+    Resolver::builder_with_config(config, TokioRuntimeProvider::default()).with_options(options).build()
 }
 
-/// The settings from `resolv.conf`.
-#[derive(Debug, PartialEq, Eq)]
-struct Resolver {
-    servers: Vec<SocketAddr>,
-    search: Vec<String>,
-    /// Names with fewer than this many dots are tried in the `search` domains first.
-    ndots: usize,
-}
-
-impl Resolver {
-    fn parse(conf: &str) -> Resolver {
-        let mut resolver = Resolver { servers: Vec::new(), search: Vec::new(), ndots: 1 };
-        for line in conf.lines() {
-            let mut words = line.split_whitespace().take_while(|word| !word.starts_with(['#', ';']));
-            match words.next() {
-                Some("nameserver") => {
-                    let ip = words.next().and_then(|ip| ip.parse().ok());
-                    resolver.servers.extend(ip.map(|ip| SocketAddr::new(ip, DNS_PORT)));
-                }
-                Some("search" | "domain") => {
-                    let domains = words.map(|domain| domain.trim_matches('.').to_owned());
-                    resolver.search = domains.filter(|domain| !domain.is_empty()).collect();
-                }
-                Some("options") => {
-                    let ndots = words.find_map(|option| option.strip_prefix("ndots:")?.parse().ok());
-                    resolver.ndots = ndots.unwrap_or(resolver.ndots);
-                }
-                _ => {}
-            }
-        }
-        if resolver.servers.is_empty() {
-            resolver.servers.push((Ipv4Addr::LOCALHOST, DNS_PORT).into());
-        }
-        resolver
-    }
-
-    /// The fully qualified candidates for a name, in lookup order.
-    fn candidates(&self, name: &str) -> Vec<String> {
-        if let Some(full) = name.strip_suffix('.') {
-            return vec![full.to_owned()];
-        }
-        let mut names: Vec<String> = self.search.iter().map(|domain| format!("{name}.{domain}")).collect();
-        let at = if name.matches('.').count() < self.ndots { names.len() } else { 0 };
-        names.insert(at, name.to_owned());
-        names
-    }
-
-    async fn addresses(&self, name: &str) -> Result<Vec<SocketAddr>, String> {
-        let mut targets = self.targets(name).await?;
-        targets.sort_unstable();
-        targets.truncate(TARGETS_MAX);
-        let found = join_all(targets.iter().map(|it| lookup_host((it.host.as_str(), it.port)))).await;
-        let (mut addrs, mut failure) = (Vec::new(), None);
-        for (target, found) in targets.iter().zip(found) {
-            match found {
-                Ok(found) => addrs.extend(found),
-                Err(error) => failure = Some(format!("the SRV record points to {}: {error}", target.host)),
-            }
-        }
-        failure.filter(|_| addrs.is_empty()).map_or(Ok(addrs), Err)
-    }
-
-    /// Returns the SRV records for the first candidate name that has any.
-    async fn targets(&self, name: &str) -> Result<Vec<SrvTarget>, String> {
-        let (mut servers, mut failure) = (self.servers.clone(), None);
-        for candidate in self.candidates(name) {
-            for server in servers.clone() {
-                let why = match timeout(WITHIN, ask(server, &candidate)).await {
-                    Ok(Ok(targets)) if targets.is_empty() => break,
-                    Ok(Ok(targets)) => return Ok(targets),
-                    Ok(Err(error)) => error.to_string(),
-                    Err(_) => {
-                        servers.retain(|other| *other != server);
-                        "the DNS lookup timed out".to_owned()
-                    }
-                };
-                failure = Some(format!("; name server {}: {why}", server.ip()));
-            }
-        }
-        let failure = failure.unwrap_or_default();
-        Err(format!("found no SRV records (to look up a host name instead, add its port){failure}"))
-    }
-}
-
-/// Queries one name server. Retries the query over TCP if the response does not fit into a
-/// datagram.
-async fn ask(server: SocketAddr, name: &str) -> io::Result<Vec<SrvTarget>> {
-    let [high, low, ..] = nonce()?;
-    let mut query = Packet::new_query(u16::from_be_bytes([high, low]));
-    query.set_flags(PacketFlag::RECURSION_DESIRED);
-    query.questions.push(Question::new(Name::new_unchecked(name), TYPE::SRV.into(), CLASS::IN.into(), false));
-    let query = query.build_bytes_vec().map_err(io::Error::other)?;
-
-    let socket = UdpSocket::bind(any_like(server.ip())).await?;
-    socket.connect(server).await?;
-    socket.send(&query).await?;
-    let mut reply = vec![0; 4096];
-    let len = loop {
-        let len = socket.recv(&mut reply).await?;
-        if reply[..len].starts_with(&[high, low]) {
-            break len;
-        }
-    };
-    reply.truncate(len);
-    // The flag is read from the header, because the rest of a truncated response may not parse.
-    const TRUNCATED: u8 = 2;
-    if reply.get(2).is_some_and(|flags| flags & TRUNCATED != 0) {
-        let mut stream = TcpStream::connect(server).await?;
-        stream.write_all(&[&(query.len() as u16).to_be_bytes()[..], &query].concat()).await?;
-        reply.resize(stream.read_u16().await?.into(), 0);
-        stream.read_exact(&mut reply).await?;
-    }
-    targets_in(&reply)
-}
-
-fn targets_in(reply: &[u8]) -> io::Result<Vec<SrvTarget>> {
-    let reply = Packet::parse(reply).map_err(io::Error::other)?;
-    if !matches!(reply.rcode(), RCODE::NoError | RCODE::NameError) {
-        return Err(io::Error::other(format!("the query returned {:?}", reply.rcode())));
-    }
-    let targets = reply.answers.iter().filter_map(|record| match &record.rdata {
-        RData::SRV(it) => {
-            Some(SrvTarget { priority: it.priority, host: it.target.to_string(), port: it.port })
+/// The addresses of a service's targets, in order of priority.
+async fn service_addresses(resolver: &TokioResolver, name: &str) -> Result<Vec<SocketAddr>, String> {
+    const NOT_FOUND: &str = "found no SRV records (to look up a host name instead, add its port)";
+    let lookup = resolver.srv_lookup(name).await.map_err(|error| match error.is_no_records_found() {
+        true => NOT_FOUND.to_owned(),
+        false => format!("{NOT_FOUND}; the DNS lookup failed: {error}"),
+    })?;
+    let targets = lookup.answers().iter().filter_map(|record| match &record.data {
+        // The target "." means that the service does not exist.
+        RData::SRV(srv) if srv.port != 0 && !srv.target.is_root() => {
+            Some((srv.priority, srv.target.to_ascii().trim_suffix('.').to_owned(), srv.port))
         }
         _ => None,
     });
-    // The target "." means that the service does not exist.
-    Ok(targets.filter(|it| it.port != 0 && !it.host.trim_matches('.').is_empty()).collect())
+    let mut targets = Vec::from_iter(targets);
+    targets.sort_unstable();
+    targets.truncate(TARGETS_MAX);
+    let found = join_all(targets.iter().map(|(_, host, port)| lookup_host((host.as_str(), *port)))).await;
+    let (mut addrs, mut failure) = (Vec::new(), NOT_FOUND.to_owned());
+    for ((_, host, _), found) in targets.iter().zip(found) {
+        match found {
+            Ok(found) => addrs.extend(found),
+            Err(error) => failure = format!("the SRV record points to {host}: {error}"),
+        }
+    }
+    if addrs.is_empty() { Err(failure) } else { Ok(addrs) }
 }
 
 #[cfg(test)]

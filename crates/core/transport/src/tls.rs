@@ -22,9 +22,8 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 /// The cryptography for all TLS connections of a server.
-#[expect(deprecated, reason = "see `ring` in docs/DECISIONS-FEATURES.md")]
 pub(crate) fn crypto_provider() -> Arc<CryptoProvider> {
-    Arc::new(rustls::crypto::ring::default_provider())
+    Arc::new(rustls::crypto::aws_lc_rs::default_provider())
 }
 
 /// This peer's certificate and trusted CAs. Both are shared between clones and can be replaced
@@ -196,7 +195,7 @@ impl fmt::Debug for Tls {
 /// which case TLS rejects it.
 pub(crate) fn key_in(certificate: &CertificateDer<'_>) -> Option<PeerKey> {
     let (_, parsed) = x509_parser::parse_x509_certificate(certificate).ok()?;
-    let digest = ring::digest::digest(&ring::digest::SHA256, parsed.public_key().raw);
+    let digest = aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, parsed.public_key().raw);
     Some(PeerKey(*digest.as_ref().first_chunk()?))
 }
 

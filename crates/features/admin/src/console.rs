@@ -36,7 +36,7 @@ fn get(config: &ServerConfig, path: &str, known: &[&HeaderValue]) -> Option<Resp
         rest => rest.strip_prefix('/')?,
     };
     let (_, bytes) = config.console.iter().find(|(it, _)| *it == name)?;
-    let digest = ring::digest::digest(&ring::digest::SHA256, bytes);
+    let digest = aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, bytes);
     let tag = format!("\"{:x}\"", u64::from_be_bytes(*digest.as_ref().first_chunk()?));
     let is_known = known.iter().any(|list| list.to_str().is_ok_and(|list| list.contains(&tag)));
     let mut response =

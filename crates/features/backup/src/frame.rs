@@ -10,11 +10,11 @@
 //! therefore never be reused.
 
 use crate::BackupError;
+use aws_lc_rs::aead::{AES_256_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
+use aws_lc_rs::hkdf::{HKDF_SHA256, Salt};
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use bytes::{Buf, BufMut, Bytes};
-use ring::aead::{AES_256_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
-use ring::hkdf::{HKDF_SHA256, Salt};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 const HEADER_BYTES: usize = 12;
@@ -37,7 +37,7 @@ impl Key {
 
     /// Identifies the key without revealing it.
     pub fn fingerprint(&self) -> String {
-        format!("{:016x}", ring::digest::digest(&ring::digest::SHA256, &self.0).as_ref().get_u64())
+        format!("{:016x}", aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, &self.0).as_ref().get_u64())
     }
 }
 
@@ -116,6 +116,14 @@ fn nonce(offset: u64) -> Nonce {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// The expected value comes from the HKDF and AES-GCM of Node.js.
+    #[test]
+    fn the_ciphertext_matches_an_independent_implementation() {
+        let mut file = Vec::new();
+        Framing::new("a".into(), Some(&Key([7; 32]))).put(&mut file, b"secret");
+        assert_eq!(BASE64_STANDARD.encode(&file[HEADER_BYTES..]), "ZWP7+KoDLFviUiZOOnc8BECAY63OLQ==");
+    }
 
     #[test]
     fn a_frame_opens_only_unchanged_and_in_its_place() {

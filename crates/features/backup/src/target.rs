@@ -72,7 +72,7 @@ impl Target {
                 let s3 = AmazonS3Builder::from_env()
                     .with_bucket_name(bucket)
                     .with_retry(RetryConfig { max_retries: 3, ..RetryConfig::default() })
-                    .with_http_connector(http::Http::new().map_err(|e| wrong(&e))?);
+                    .with_http_connector(http::Http::new());
                 (
                     Arc::new(PrefixStore::new(s3.build().map_err(|e| wrong(&e))?, prefix)),
                     address.trim_end_matches('/').to_owned(),

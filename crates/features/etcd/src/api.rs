@@ -8,7 +8,7 @@ use crate::rules::budget::ResponseBudget;
 use crate::rules::error::{Error, Result, code};
 use crate::rules::messages::{
     AlarmRequest, AuthenticateRequest, AuthenticateResponse, Empty, Header, HeaderResponse, Member,
-    MemberListResponse, Request, Response, StatusResponse, alarm_action,
+    MemberListResponse, Request, Response, StatusResponse, alarm_request::Action,
 };
 use crate::rules::range::Keys;
 use crate::rules::rows::SpaceName;
@@ -309,7 +309,7 @@ impl Session {
         let (mut alarm, mut other) = (AlarmRequest::default(), Empty {});
         self.encoding.decode(body, if let Method::Alarm = method { &mut alarm } else { &mut other })?;
         self.recheck()?;
-        if ![alarm_action::GET, alarm_action::DEACTIVATE].contains(&alarm.action) {
+        if !matches!(Action::try_from(alarm.action), Ok(Action::Get | Action::Deactivate)) {
             return Err(Error::new(code::UNIMPLEMENTED, "Maintenance/Alarm cannot raise alarms"));
         }
         let mut header = Header::default();
@@ -344,7 +344,7 @@ impl Session {
             let FactValue::Text(url) = peer.facts.remove(&attribute)? else { return None };
             let name = peer.name.unwrap_or_else(|| peer.host.to_string());
             // Peers do not use HTTP among themselves, but clients expect a peer URL.
-            Some(Member { id: peer.host.0, name, peer_urls: vec![url.clone()], client_urls: vec![url] })
+            Some(Member { id: peer.host.0, name, peer_ur_ls: vec![url.clone()], client_ur_ls: vec![url] })
         });
         members.collect()
     }

@@ -19,6 +19,9 @@ pub fn requests(input: &[u8]) {
                 continue;
             }
             for other in encodings {
+                if other == Encoding::Json && request.message().write_json(&mut Vec::new()).is_err() {
+                    continue;
+                }
                 let mut again = empty();
                 match other.decode_request(other.encode(request.message()), &mut again) {
                     Ok(_) => assert_eq!(again, request),

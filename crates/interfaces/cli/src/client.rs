@@ -1,17 +1,17 @@
-//! A small HTTP client for commands that address one particular server, usually its admin port. It
-//! keeps one connection open and never retries. Row requests use `skein-client`, which finds the
-//! leader of each row.
+//! Requests of commands that address one particular server, usually its admin port. A request is
+//! never retried. Row requests use `skein-client`, which finds the leader of each row.
 
 mod discovery;
 
 use crate::local_key;
 use bytes::Bytes;
-use http::{HeaderValue, Method, Request, Response, StatusCode, header};
+use http::{Method, Request, Response, StatusCode, header};
 use http_body_util::{BodyExt as _, Full, Limited};
 use hyper::body::Incoming;
-use hyper::client::conn::http1::SendRequest;
-use skein_client::{Address, Connector, Token, host_of, http1};
+use hyper_util::client::legacy;
+use skein_client::{Address, Connector, HttpPool, Token, UnknownCa, host_of};
 use skein_model::TxClock;
+use std::error::Error;
 use std::net::IpAddr;
 use std::path::Path;
 use std::str::FromStr;
@@ -19,7 +19,8 @@ use std::time::Duration;
 use std::{fmt, io};
 use tokio::time::timeout;
 
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long to wait for a connection, including the TLS handshake.
+pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long to wait for a response. This exceeds a server's usual `request_timeout`, so that the
 /// server's 504 arrives before this client gives up.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -77,8 +78,8 @@ pub enum ClientError {
     Connect {
         /// The server.
         target: Target,
-        /// The cause.
-        source: io::Error,
+        /// The cause, such as [`UnknownCa`].
+        source: Box<dyn Error + Send + Sync>,
     },
     /// The request was not sent, because it needs the server's other port, which is unreachable.
     #[error(
@@ -97,7 +98,7 @@ pub enum ClientError {
         /// The server.
         target: Target,
         /// The cause.
-        source: hyper::Error,
+        source: Box<dyn Error + Send + Sync>,
     },
     /// The response did not arrive in time.
     #[error("{target} did not respond within {waited:?}")]
@@ -117,14 +118,25 @@ pub enum ClientError {
     },
 }
 
+/// A failure of the pool, without its outermost message, which names only an internal step.
+#[derive(Debug)]
+struct PoolError(legacy::Error);
+
+impl fmt::Display for PoolError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(self.0.source().unwrap_or(&self.0), f)
+    }
+}
+
+impl Error for PoolError {
+    fn source(&self) -> Option<&(dyn Error + 'static)> {
+        self.0.source()?.source()
+    }
+}
+
 /// The remedy for a 401 response.
 pub(crate) const SET_TOKEN: &str =
     "set SKEIN_TOKEN to a valid token or, on the server's machine, set SKEIN_DIR to the data directory";
-
-/// Removes the advice aimed at HTTP clients from the `detail` field of a 401 response.
-pub(crate) fn without_header_advice(detail: &str) -> &str {
-    detail.split_once(" Send the header").map_or(detail, |(reason, _)| reason)
-}
 
 /// A complete response.
 #[derive(Debug)]
@@ -146,13 +158,19 @@ impl HttpResponse {
         struct Problem {
             title: Option<String>,
             detail: Option<String>,
+            /// For a 401, the detail without the advice for HTTP clients.
+            reason: Option<String>,
         }
         let text = match serde_json::from_slice::<Problem>(&self.body) {
-            Ok(Problem { title, detail }) => detail.or(title).unwrap_or_default(),
+            Ok(Problem { title, detail, reason }) => reason
+                .filter(|_| self.status == StatusCode::UNAUTHORIZED)
+                .or(detail)
+                .or(title)
+                .unwrap_or_default(),
             Err(_) => String::from_utf8_lossy(&self.body).trim().chars().take(500).collect(),
         };
         if self.status == StatusCode::UNAUTHORIZED {
-            return format!("{} To authenticate, {SET_TOKEN}.", without_header_advice(&text));
+            return format!("{text} To authenticate, {SET_TOKEN}.");
         }
         let colon = if text.is_empty() { "" } else { ": " };
         format!("{}{colon}{text}", self.status)
@@ -202,35 +220,31 @@ impl Call {
     }
 }
 
-/// A connection to one server. It is opened on first use and reopened after a failure.
-#[derive(Debug)]
+/// A pool of connections to one server, which are opened as needed.
+#[derive(Debug, Clone)]
 pub struct Connection {
     target: Target,
-    sender: Option<SendRequest<Full<Bytes>>>,
-    /// If `None`, the CA configured in the environment is trusted.
-    connector: Option<Connector>,
+    /// If `None`, the first request creates a pool that trusts the CA in the environment. Clones
+    /// share an existing pool.
+    pool: Option<HttpPool<Full<Bytes>>>,
     response_bytes_max: usize,
 }
 
 impl Connection {
     /// Creates the connection without opening it.
     pub fn new(target: Target) -> Connection {
-        Connection { target, sender: None, connector: None, response_bytes_max: RESPONSE_BYTES_MAX }
+        Connection { target, pool: None, response_bytes_max: RESPONSE_BYTES_MAX }
     }
 
     /// Creates a connection to another cell, ignoring any settings in the environment.
     pub fn for_link(
         address: Address,
         token: Option<Token>,
-        connector: Connector,
+        pool: HttpPool<Full<Bytes>>,
         response_bytes_max: usize,
     ) -> Connection {
-        Connection {
-            target: Target { address, token, needs_admin_port: false },
-            sender: None,
-            connector: Some(connector),
-            response_bytes_max,
-        }
+        let target = Target { address, token, needs_admin_port: false };
+        Connection { target, pool: Some(pool), response_bytes_max }
     }
 
     /// Sets the token for subsequent requests.
@@ -238,16 +252,10 @@ impl Connection {
         self.target.token = token;
     }
 
-    /// Opens the connection now.
-    pub async fn open(&mut self) -> Result<(), ClientError> {
+    /// Returns the target, after discovering its admin port if necessary.
+    pub async fn into_target(mut self) -> Result<Target, ClientError> {
         self.target.discover().await?;
-        self.sender = Some(self.connect().await?);
-        Ok(())
-    }
-
-    /// Returns the target, for opening additional connections.
-    pub fn into_target(self) -> Target {
-        self.target
+        Ok(self.target)
     }
 
     /// Sends a request and reads the complete response. Never retries.
@@ -260,18 +268,14 @@ impl Connection {
             response.headers().get("read-txclock").and_then(|time| time.to_str().ok()?.parse().ok());
         let read_time = TxClock(read_time.unwrap_or_default());
         let body = Limited::new(response.into_body(), self.response_bytes_max).collect();
-        match timeout(limit, body).await {
-            Ok(Ok(body)) => Ok(HttpResponse { status, etag, read_time, body: body.to_bytes() }),
-            Ok(Err(e)) => {
-                self.sender = None;
-                let target = self.target.clone();
-                Err(match e.downcast::<hyper::Error>() {
-                    Ok(source) => ClientError::Broken { target, source: *source },
-                    Err(other) => ClientError::Unusable { target, detail: other.to_string() },
-                })
+        let body = timeout(limit, body).await.map_err(|_| self.timed_out(limit))?.map_err(|source| {
+            let target = self.target.clone();
+            match source.is::<hyper::Error>() {
+                true => ClientError::Broken { target, source },
+                false => ClientError::Unusable { target, detail: source.to_string() },
             }
-            Err(_) => Err(self.timed_out(limit)),
-        }
+        })?;
+        Ok(HttpResponse { status, etag, read_time, body: body.to_bytes() })
     }
 
     /// Sends a request and returns as soon as the response headers arrive. The body is streamed.
@@ -284,62 +288,47 @@ impl Connection {
     async fn send(&mut self, call: Call) -> Result<Response<Incoming>, ClientError> {
         let limit = call.timeout;
         let request = self.request(call)?;
-        let still_open = match &mut self.sender {
-            Some(sender) => sender.ready().await.is_ok(),
-            None => false,
-        };
-        if !still_open {
-            self.sender = None;
-        }
-        let sender = match &mut self.sender {
-            Some(sender) => sender,
-            None => {
-                let sender = self.connect().await?;
-                self.sender.insert(sender)
+        let pool = match &mut self.pool {
+            Some(pool) => pool,
+            empty => {
+                let connector = Connector::from_env(self.target.address.is_tls)
+                    .map_err(|e| ClientError::Connect { target: self.target.clone(), source: e.into() })?;
+                empty.insert(connector.into_pool(CONNECT_TIMEOUT))
             }
         };
-        match timeout(limit, sender.send_request(request)).await {
-            Ok(Ok(response)) => Ok(response),
-            Ok(Err(source)) => {
-                self.sender = None;
-                Err(ClientError::Broken { target: self.target.clone(), source })
-            }
-            Err(_) => Err(self.timed_out(limit)),
-        }
+        let response = timeout(limit, pool.request(request)).await;
+        response.map_err(|_| self.timed_out(limit))?.map_err(|error| self.failed(error))
     }
 
-    fn timed_out(&mut self, waited: Duration) -> ClientError {
-        self.sender = None;
+    fn timed_out(&self, waited: Duration) -> ClientError {
         ClientError::TimedOut { target: self.target.clone(), waited }
     }
 
+    fn failed(&self, error: legacy::Error) -> ClientError {
+        let target = self.target.clone();
+        let cause = error.source().and_then(|cause| cause.downcast_ref::<io::Error>());
+        if !error.is_connect() {
+            ClientError::Broken { target, source: PoolError(error).into() }
+        } else if cause.is_some_and(UnknownCa::is_cause_of) {
+            ClientError::Connect { target, source: UnknownCa.into() }
+        } else {
+            ClientError::Connect { target, source: PoolError(error).into() }
+        }
+    }
+
     fn request(&self, call: Call) -> Result<Request<Full<Bytes>>, ClientError> {
-        let unusable = |detail: String| ClientError::Unusable { target: self.target.clone(), detail };
         let mut builder = Request::builder()
             .method(call.method)
-            .uri(call.path)
-            .header(header::HOST, &self.target.address.host_port)
+            .uri(format!("{}{}", self.target, call.path))
             .header(header::USER_AGENT, concat!("skein/", env!("CARGO_PKG_VERSION")));
         if let Some(token) = &self.target.token {
             builder = builder.header(header::AUTHORIZATION, token.header());
         }
-        for (name, value) in &call.headers {
-            let value = HeaderValue::from_str(value).map_err(|e| unusable(format!("header {name}: {e}")))?;
-            builder = builder.header(*name, value);
+        for (name, value) in call.headers {
+            builder = builder.header(name, value);
         }
-        builder.body(Full::new(call.body)).map_err(|e| unusable(e.to_string()))
-    }
-
-    async fn connect(&self) -> Result<SendRequest<Full<Bytes>>, ClientError> {
-        let failed = |source| ClientError::Connect { target: self.target.clone(), source };
-        let Address { host_port, is_tls } = &self.target.address;
-        let connector =
-            self.connector.clone().map_or_else(|| Connector::from_env(*is_tls), Ok).map_err(failed)?;
-        let socket = timeout(CONNECT_TIMEOUT, connector.connect(host_port))
-            .await
-            .map_err(|_| failed(io::ErrorKind::TimedOut.into()))?
-            .map_err(failed)?;
-        Ok(http1(socket).await.map_err(failed)?.0)
+        let request = builder.body(Full::new(call.body));
+        request.map_err(|e| ClientError::Unusable { target: self.target.clone(), detail: e.to_string() })
     }
 }
 
@@ -393,6 +382,42 @@ mod tests {
         assert_eq!(problem.problem_type().as_deref(), Some("urn:x:table-not-found"));
         assert_eq!(response("plain\n").explanation(), "404 Not Found: plain");
         assert_eq!(response("").explanation(), "404 Not Found");
+    }
+
+    #[test]
+    fn a_401_is_explained_without_the_advice_for_http_clients() {
+        let body = Bytes::from_static(br#"{"detail":"No token. Send a header.","reason":"No token."}"#);
+        let response =
+            HttpResponse { status: StatusCode::UNAUTHORIZED, etag: None, read_time: TxClock::ZERO, body };
+        assert_eq!(response.explanation(), format!("No token. To authenticate, {SET_TOKEN}."));
+    }
+
+    #[tokio::test]
+    async fn a_request_that_was_not_sent_is_distinguished_from_one_with_an_unknown_outcome() {
+        use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let mut connection = Connection::new(listener.local_addr().unwrap().to_string().parse().unwrap());
+        // Responds to the first request, and closes the connection when the second has arrived.
+        let server = async move {
+            let (mut socket, _) = listener.accept().await.unwrap();
+            for response in ["HTTP/1.1 204 No Content\r\n\r\n", ""] {
+                let mut request = Vec::new();
+                while !request.ends_with(b"\r\n\r\n") {
+                    request.push(socket.read_u8().await.unwrap());
+                }
+                socket.write_all(response.as_bytes()).await.unwrap();
+            }
+        };
+        let client = async {
+            let call = Call::new(Method::POST, "/");
+            assert_eq!(connection.call(call.clone()).await.unwrap().status, StatusCode::NO_CONTENT);
+            let unknown = connection.call(call.clone()).await.unwrap_err();
+            assert!(matches!(unknown, ClientError::Broken { .. }), "{unknown:?}");
+            let unsent = connection.call(call).await.unwrap_err();
+            assert!(matches!(unsent, ClientError::Connect { .. }), "{unsent:?}");
+            assert!(unsent.source().unwrap().to_string().contains("refused"), "{unsent:?}");
+        };
+        tokio::join!(server, client);
     }
 
     #[test]

@@ -27,10 +27,9 @@ const START_WITHIN: Duration = Duration::from_secs(1);
 
 /// Runs `skein console`.
 pub async fn run(args: ConsoleArgs) -> Result<Exit, CliError> {
-    let mut admin = connection(&args.admin, WHAT)?;
-    // Opening the connection discovers the admin port, which serves the console.
-    admin.open().await.map_err(|e| unreachable(&args.admin, WHAT, &e))?;
-    let mut target = admin.into_target();
+    // The admin port serves the console.
+    let target = connection(&args.admin, WHAT)?.into_target().await;
+    let mut target = target.map_err(|e| unreachable(&args.admin, WHAT, &e))?;
     let page = format!("{target}/console/");
     target.token = None;
     let response = Connection::new(target).call(Call::new(Method::GET, "/admin/atlas")).await;

@@ -4,7 +4,7 @@
 mod json;
 
 use crate::args::{CellTableArgs, DeleteArgs, GetArgs, HistoryArgs, PutArgs, RowArgs, ScanArgs, WatchArgs};
-use crate::client::{Call, Connection, HttpResponse, SET_TOKEN, Target, path_segment, without_header_advice};
+use crate::client::{Call, Connection, HttpResponse, SET_TOKEN, Target, path_segment};
 use crate::error::{CliError, Exit};
 use crate::output;
 use bytes::Bytes;
@@ -44,9 +44,9 @@ impl OpenTable {
         let deadline = usual.deadline;
         let config = Config { token: target.token, deadline: CONNECT_WITHIN, ..usual };
         let client = Client::connect(config).await.map_err(|error| match error {
-            Error::Refused(refused) if refused.status == 401 => CliError::new(Exit::Failed, &what)
-                .because(without_header_advice(&refused.detail))
-                .next(SET_TOKEN),
+            Error::Refused(refused) if refused.status == 401 => {
+                CliError::new(Exit::Failed, &what).because(&refused.detail).next(SET_TOKEN)
+            }
             error => CliError::new(Exit::Failed, &what).because_of(&error).next(format!(
                 "check that a server is running at {}, or select another server with --url",
                 args.url

@@ -41,13 +41,15 @@ pub(crate) enum Verdict {
     Ambiguous,
 }
 
-#[derive(serde::Deserialize)]
+#[derive(Default, serde::Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct Problem {
     r#type: Option<String>,
     detail: Option<String>,
     request_id: Option<String>,
     writer: Option<String>,
+    /// For a 401, the detail without the advice about HTTP headers.
+    reason: Option<String>,
 }
 
 impl HttpResponse {
@@ -88,11 +90,9 @@ impl HttpResponse {
 
     /// The problem document in the response.
     pub(crate) fn refused(&self) -> Refused {
-        let problem = serde_json::from_slice::<Problem>(&self.body).ok();
-        let (kind, detail, id, writer) = match problem {
-            Some(problem) => (problem.r#type, problem.detail, problem.request_id, problem.writer),
-            None => (None, None, None, None),
-        };
+        let Problem { r#type: kind, detail, request_id: id, writer, reason } =
+            serde_json::from_slice(&self.body).unwrap_or_default();
+        let detail = reason.filter(|_| self.status == 401).or(detail);
         let kind = kind.unwrap_or_default();
         Refused {
             status: self.status,

@@ -102,28 +102,24 @@ impl Connector {
             }
             None => roots = system_roots(),
         }
-        Connector::with_tls(roots, &[&rustls::version::TLS13])
+        Ok(Connector::with_tls(roots, &[&rustls::version::TLS13]))
     }
 
     /// A connector for HTTPS servers other than Skein. It trusts the system's certificates, and
     /// also accepts TLS 1.2.
-    pub fn public() -> io::Result<Connector> {
+    pub fn public() -> Connector {
         Connector::with_tls(system_roots(), rustls::DEFAULT_VERSIONS)
     }
 
-    fn with_tls(
-        roots: RootCertStore,
-        versions: &[&'static SupportedProtocolVersion],
-    ) -> io::Result<Connector> {
-        #[expect(deprecated, reason = "see `ring` in docs/DECISIONS-FEATURES.md")]
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+    fn with_tls(roots: RootCertStore, versions: &[&'static SupportedProtocolVersion]) -> Connector {
+        let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
         let mut config = ClientConfig::builder_with_provider(provider)
             .with_protocol_versions(versions)
-            .map_err(io::Error::other)?
+            .expect("the default provider supports TLS 1.2 and 1.3")
             .with_root_certificates(roots)
             .with_no_client_auth();
         config.alpn_protocols = vec![b"http/1.1".to_vec()];
-        Ok(Connector { tls: Some(TlsConnector::from(Arc::new(config))) })
+        Connector { tls: Some(TlsConnector::from(Arc::new(config))) }
     }
 
     /// Like [`Connector::new`], but takes the CA file path from `SKEIN_CA`, if set.
@@ -139,7 +135,9 @@ impl Connector {
     /// Connects to a Skein server at `host:port`.
     pub async fn connect(&self, host_port: &str) -> io::Result<Box<dyn Socket>> {
         let addrs: Vec<SocketAddr> = lookup_host(host_port).await?.collect();
-        self.connect_to(host_of(host_port), &addrs).await.map_err(explained)
+        let socket = self.connect_to(host_of(host_port), &addrs).await;
+        socket
+            .map_err(|error| if UnknownCa::is_cause_of(&error) { io::Error::other(UnknownCa) } else { error })
     }
 
     /// Connects to one of the given addresses for `host`. The server's certificate must match
@@ -200,15 +198,19 @@ pub fn host_of(host_port: &str) -> &str {
     host.trim_start_matches('[').trim_end_matches(']')
 }
 
-/// Adds advice to the most common handshake error.
-fn explained(error: io::Error) -> io::Error {
-    let unknown = rustls::Error::InvalidCertificate(rustls::CertificateError::UnknownIssuer);
-    match error.get_ref().and_then(|why| why.downcast_ref::<rustls::Error>()) {
-        Some(why) if *why == unknown => io::Error::other(
-            "its certificate is from a CA that this client does not trust; set SKEIN_CA to the path of the \
-             cell's ca.pem",
-        ),
-        _ => error,
+/// The most common handshake error, with advice.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "its certificate is from a CA that this client does not trust; set SKEIN_CA to the path of the cell's \
+     ca.pem"
+)]
+pub struct UnknownCa;
+
+impl UnknownCa {
+    /// Whether this is why [`Connector::connect_to`] failed.
+    pub fn is_cause_of(error: &io::Error) -> bool {
+        let cause = error.get_ref().and_then(|cause| cause.downcast_ref());
+        matches!(cause, Some(rustls::Error::InvalidCertificate(rustls::CertificateError::UnknownIssuer)))
     }
 }
 

@@ -82,7 +82,7 @@ impl State {
         };
         gauge!("skein_open").set(f64::from(u8::from(config.access == Access::Everybody)));
         gauge!("skein_build_info", "version" => cell.monitor().build().to_owned()).set(1.0);
-        let issuers = Issuers::new();
+        let issuers = Issuers::default();
         cell.start_job(issuers.clone());
         State {
             catalog: cell.catalog().state(),

@@ -21,7 +21,7 @@ use futures_util::FutureExt as _;
 use skein_cell::Cell;
 use skein_etcd::messages::{
     Compare, DeleteRangeRequest, Empty, LeaseGrantRequest, LeaseId, PutRequest, RangeRequest, Request,
-    RequestOp, Response, TxnRequest, WatchCreateRequest, WatchRequest, compare_target,
+    RequestOp, Response, TxnRequest, WatchCreateRequest, WatchRequest, compare::Target,
 };
 use skein_etcd::{Error, Etcd, Requester, ResponseBudget, Space, SpaceName};
 use std::cell::RefCell;
@@ -181,7 +181,7 @@ impl Site {
                     }),
                     _ => {
                         let (key, target, version) =
-                            (some_keys(rng).0, compare_target::VERSION, rng.below(2) as i64);
+                            (some_keys(rng).0, Target::Version as i32, rng.below(2) as i64);
                         let read = RequestOp { request_range: Some(range), ..RequestOp::default() };
                         Request::Txn(TxnRequest {
                             compare: vec![Compare { key, target, version, ..Compare::default() }],

@@ -2,7 +2,7 @@
 
 use super::{Channel, MessageId};
 use crate::wire::{DecodeError, Reader, Writer};
-use ring::digest::{Context, SHA256};
+use aws_lc_rs::digest::{Context, SHA256};
 
 /// A truncated SHA-256 hash of a broadcast's origin, incarnation, sequence number, channel and
 /// payload.

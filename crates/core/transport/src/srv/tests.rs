@@ -1,26 +1,28 @@
 use super::*;
-use proptest::prelude::*;
-use simple_dns::ResourceRecord;
-use simple_dns::rdata::SRV;
-use tokio::net::TcpListener;
+use hickory_resolver::config::NameServerConfig;
+use hickory_resolver::proto::op::{Message, ResponseCode};
+use hickory_resolver::proto::rr::Record;
+use hickory_resolver::proto::rr::rdata::SRV;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::{TcpListener, UdpSocket};
 
 /// Builds the response from a mock name server with two services.
 fn reply(query: &[u8]) -> Vec<u8> {
-    let mut reply = Packet::parse(query).unwrap().into_reply();
-    let name = reply.questions[0].qname.clone();
+    let mut reply = Message::from_vec(query).unwrap().into_response();
+    let name = reply.queries[0].name().clone();
     let records: Vec<(u16, u16)> = match &*name.to_string() {
-        "_skein._tcp.db.example" => vec![(2, 7001), (1, 7002), (1, 0)],
-        "_many._tcp.db.example" => (0..100).map(|n| (100 - n, 7000 + n)).collect(),
+        "_skein._tcp.db.cluster.local." => vec![(2, 7001), (1, 7002), (1, 0)],
+        "_many._tcp.db.example." => (0..100).map(|n| (100 - n, 7000 + n)).collect(),
         _ => Vec::new(),
     };
     if records.is_empty() {
-        *reply.rcode_mut() = RCODE::NameError;
+        reply.metadata.response_code = ResponseCode::NXDomain;
     }
     for (priority, port) in records {
-        let srv = SRV { priority, weight: 0, port, target: Name::new_unchecked("127.0.0.1") };
-        reply.answers.push(ResourceRecord::new(name.clone(), CLASS::IN, 30, RData::SRV(srv)));
+        let srv = SRV::new(priority, 0, port, "127.0.0.1.".parse().unwrap());
+        reply.answers.push(Record::from_rdata(name.clone(), 30, RData::SRV(srv)));
     }
-    reply.build_bytes_vec_compressed().unwrap()
+    reply.to_vec().unwrap()
 }
 
 /// Starts the mock name server. Over UDP, it first sends a response with the wrong ID, and it
@@ -61,8 +63,16 @@ async fn name_server() -> SocketAddr {
 }
 
 async fn ports(servers: Vec<SocketAddr>, name: &str) -> Result<Vec<u16>, String> {
-    let resolver = Resolver { servers, search: vec!["other".into(), "example".into()], ndots: 5 };
-    Ok(resolver.addresses(name).await?.iter().map(SocketAddr::port).collect())
+    let servers = servers.iter().map(|addr| {
+        let mut server = NameServerConfig::udp_and_tcp(addr.ip());
+        server.connections.iter_mut().for_each(|connection| connection.port = addr.port());
+        server
+    });
+    let search = ["other", "cluster.local"].map(|domain| domain.parse().unwrap());
+    let mut options = ResolverOpts::default();
+    options.ndots = 5;
+    let resolver = resolver(ResolverConfig::from_parts(None, search.into(), servers.collect()), options);
+    Ok(service_addresses(&resolver.unwrap(), name).await?.iter().map(SocketAddr::port).collect())
 }
 
 #[tokio::test]
@@ -79,24 +89,29 @@ async fn a_truncated_answer_is_asked_for_again_over_tcp() {
 }
 
 #[tokio::test]
-async fn a_silent_name_server_is_passed_over_or_named() {
+async fn a_silent_name_server_is_passed_over_or_reported() {
     let silent = UdpSocket::bind("127.0.0.1:0").await.unwrap();
     let (silent, server) = (silent.local_addr().unwrap(), name_server().await);
     let (second, none) =
         tokio::join!(ports(vec![silent, server], "_skein._tcp.db"), ports(vec![silent], "_skein._tcp.db"));
     assert_eq!(second, Ok(vec![7002, 7001]));
-    assert!(none.unwrap_err().contains("name server 127.0.0.1: the DNS lookup timed out"));
+    assert!(none.unwrap_err().contains("the DNS lookup failed: request timed out"));
 }
 
-#[test]
-fn resolv_conf_gives_servers_and_the_order_of_names() {
-    let conf = "# nameserver 10.0.0.9\nnameserver 10.0.0.1 # first\nnameserver fd00::1\nnameserver\n\
-                search a.local. b.local\noptions edns0 ndots:2\n";
-    let resolver = Resolver::parse(conf);
-    assert_eq!(resolver.servers, ["10.0.0.1:53".parse().unwrap(), "[fd00::1]:53".parse().unwrap()]);
-    assert_eq!(resolver.candidates("x.y"), ["x.y.a.local", "x.y.b.local", "x.y"]);
-    assert_eq!(resolver.candidates("x.y.z"), ["x.y.z", "x.y.z.a.local", "x.y.z.b.local"]);
-    assert_eq!(Resolver::parse("").servers, ["127.0.0.1:53".parse().unwrap()]);
+#[tokio::test]
+async fn a_name_server_that_denies_the_name_does_not_hide_another() {
+    let public = UdpSocket::bind("127.0.0.1:0").await.unwrap();
+    let servers = vec![public.local_addr().unwrap(), name_server().await];
+    let deny = async {
+        let mut query = [0; 512];
+        let (len, from) = public.recv_from(&mut query).await.unwrap();
+        let mut reply = Message::from_vec(&query[..len]).unwrap().into_response();
+        reply.metadata.response_code = ResponseCode::NXDomain;
+        public.send_to(&reply.to_vec().unwrap(), from).await.unwrap();
+    };
+    // The denial arrives first, because the other response needs a second round trip over TCP.
+    let (found, ()) = tokio::join!(ports(servers, "_many._tcp.db.example."), deny);
+    assert_eq!(found.unwrap().len(), TARGETS_MAX);
 }
 
 #[test]
@@ -104,18 +119,5 @@ fn a_service_name_has_a_dot_and_no_port() {
     assert!(["_skein._tcp.db.example", "skein.service.consul."].into_iter().all(is_service_name));
     for other in ["db1", "db1.example:6278", "10.0.0.1", "::1", "a..b", "a b.c", "1=a.b", ""] {
         assert!(!is_service_name(other), "{other}");
-    }
-}
-
-proptest! {
-    #[test]
-    fn a_damaged_answer_causes_no_panic(changes in proptest::collection::vec(any::<(usize, u8)>(), 1..6)) {
-        let mut query = Packet::new_query(1);
-        let name = Name::new_unchecked("_skein._tcp.db.example");
-        query.questions.push(Question::new(name, TYPE::SRV.into(), CLASS::IN.into(), false));
-        let mut reply = reply(&query.build_bytes_vec().unwrap());
-        let len = reply.len();
-        changes.iter().for_each(|(at, byte)| reply[at % len] = *byte);
-        let _ = (targets_in(&reply), targets_in(&reply[..changes[0].0 % len]));
     }
 }

@@ -113,8 +113,7 @@ async fn a_certificate_has_to_name_the_host_that_shows_it() {
 async fn connect_tls(network: &MemoryNetwork, ca: &Pem, own: &Pem, to: SocketAddr) -> TlsStream<Box<dyn Io>> {
     let mut roots = RootCertStore::empty();
     roots.add(CertificateDer::from_pem_slice(ca.certificate.as_bytes()).unwrap()).unwrap();
-    #[expect(deprecated, reason = "see `ring` in docs/DECISIONS-FEATURES.md")]
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
     let builder = ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
         .unwrap()

@@ -25,7 +25,7 @@ const OWN_HEADERS: [&str; 5] = ["host", "content-length", "transfer-encoding", "
 type Failure = Box<dyn std::error::Error + Send + Sync>;
 
 #[derive(Default)]
-pub(super) struct Fetcher(OnceLock<Result<Connector, String>>);
+pub(super) struct Fetcher(OnceLock<Connector>);
 
 impl Fetcher {
     /// Does not follow redirects: the workflow receives the redirect response.
@@ -74,7 +74,7 @@ impl Fetcher {
             ));
         }
         let connector = match is_tls {
-            true => self.0.get_or_init(|| Connector::public().map_err(|why| why.to_string())).clone()?,
+            true => self.0.get_or_init(Connector::public).clone(),
             false => Connector::new(false, None)?,
         };
         let socket = connector.connect_to(host, &reachable).await?;

@@ -79,7 +79,7 @@ impl Due {
 /// The SHA-256 hash of a list of byte strings. Splitting the same bytes differently gives a
 /// different hash.
 pub(crate) fn digest(parts: &[&[u8]]) -> [u8; 32] {
-    let mut digest = ring::digest::Context::new(&ring::digest::SHA256);
+    let mut digest = aws_lc_rs::digest::Context::new(&aws_lc_rs::digest::SHA256);
     for part in parts {
         digest.update(&(part.len() as u64).to_le_bytes());
         digest.update(part);

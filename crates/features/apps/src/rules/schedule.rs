@@ -5,9 +5,10 @@
 //! earlier offset, and one that is repeated fires once. As in cron, a schedule that fires in every
 //! hour also fires in the repeated hour.
 
+use jiff::Timestamp;
+use jiff::tz::{Offset, TimeZone, TimeZoneDatabase};
 use skein_model::TxClock;
 use std::ops::RangeInclusive;
-use tz::TimeZone;
 
 const MINUTE_MICROS: u64 = 60_000_000;
 const DAY_MINUTES: u64 = 24 * 60;
@@ -44,7 +45,7 @@ impl Schedule {
                 Schedule::parse(&format!("{minute} {hour} * * * {}", zone.join(" ")))
             }
             [minute, hour, day, month, weekday, ref zone @ ..] => {
-                let zone = if zone.is_empty() { TimeZone::utc() } else { time_zone(&zone.join(" "))? };
+                let zone = if zone.is_empty() { TimeZone::UTC } else { time_zone(&zone.join(" "))? };
                 let weekdays = field(weekday, 0..=7)?;
                 // Sunday is 0 or 7.
                 let weekdays = weekdays | weekdays >> 7;
@@ -79,10 +80,11 @@ impl Schedule {
         let [earlier, later] = offsets_around(zone, now);
         let first = now.saturating_add_signed(earlier.min(later));
         let is_its_day = |day: &u64| {
-            let (month, of_month) = month_and_day(*day);
-            // The first day of 1970 was a Thursday.
-            let named = [has(days, of_month), has(weekdays, (day + 4) % 7)];
-            has(months, month) && if needs_both_days { named == [true; 2] } else { named.contains(&true) }
+            let date = Offset::UTC.to_datetime(timestamp(day * DAY_MINUTES));
+            let weekday = date.weekday().to_sunday_zero_offset();
+            let named = [has(days, date.day() as u64), has(weekdays, weekday as u64)];
+            has(months, date.month() as u64)
+                && if needs_both_days { named == [true; 2] } else { named.contains(&true) }
         };
         let days = (first / DAY_MINUTES..first / DAY_MINUTES + DAYS_SEARCHED).filter(is_its_day);
         let all = days.flat_map(|day| first.max(day * DAY_MINUTES)..(day + 1) * DAY_MINUTES);
@@ -106,13 +108,13 @@ impl Schedule {
 }
 
 fn time_zone(name: &str) -> Result<TimeZone, String> {
-    let zone = jiff_tzdb::get(name).and_then(|(_, data)| TimeZone::from_tz_data(data).ok());
+    let zone = TimeZoneDatabase::bundled().get(name).ok().filter(|zone| !zone.is_unknown());
     zone.ok_or_else(|| format!("{name:?} is not a time zone; use an IANA name such as Europe/Oslo"))
 }
 
 /// A zone's offset from UTC in minutes, at a time given in minutes since the Unix epoch.
 fn offset_at(zone: &TimeZone, minute: u64) -> i64 {
-    zone.find_local_time_type(minute as i64 * 60).map_or(0, |it| i64::from(it.ut_offset()) / 60)
+    i64::from(zone.to_offset(timestamp(minute)).seconds()) / 60
 }
 
 /// A zone's offsets one day earlier and one day later.
@@ -138,12 +140,9 @@ fn field(text: &str, allowed: RangeInclusive<u64>) -> Result<u64, String> {
     bits.ok_or_else(|| format!("{text:?} must specify numbers from {} to {}", allowed.start(), allowed.end()))
 }
 
-/// Converts days since the Unix epoch to a month and a day of the month, both 1-based.
-fn month_and_day(day: u64) -> (u64, u64) {
-    let date = std::time::UNIX_EPOCH + std::time::Duration::from_secs(day.min(2_900_000) * 86_400);
-    let date = humantime::format_rfc3339_seconds(date).to_string();
-    let number = |at: usize| date.get(at..at + 2).and_then(|it| it.parse().ok()).unwrap_or(0);
-    (number(5), number(8))
+/// Converts minutes since the Unix epoch, and saturates in the year 9999.
+fn timestamp(minute: u64) -> Timestamp {
+    Timestamp::from_second(minute as i64 * 60).unwrap_or(Timestamp::MAX)
 }
 
 #[cfg(test)]
@@ -151,8 +150,7 @@ mod tests {
     use super::*;
 
     fn time(text: &str) -> TxClock {
-        let time = humantime::parse_rfc3339_weak(&format!("{text}:00")).unwrap();
-        TxClock(time.duration_since(std::time::UNIX_EPOCH).unwrap().as_micros() as u64)
+        text.parse().unwrap()
     }
 
     #[test]
@@ -176,9 +174,16 @@ mod tests {
 
     #[test]
     fn every_zone_has_rules_for_the_future() {
-        for name in jiff_tzdb::available() {
-            assert!(time_zone(name).unwrap().find_local_time_type(1 << 33).is_ok(), "{name}");
+        let names = Vec::from_iter(TimeZoneDatabase::bundled().available().map(|name| name.to_string()));
+        assert!(400 < names.len());
+        for name in names {
+            let schedule = Schedule::parse(&format!("daily 12:00 {name}")).unwrap();
+            let tick = schedule.next(time("2242-07-01")).unwrap();
+            assert_eq!(timestamp(tick.0 / MINUTE_MICROS).in_tz(&name).unwrap().hour(), 12, "{name}");
         }
+        let summer = Schedule::parse("daily 12:00 europe/oslo").unwrap().next(time("2242-07-01"));
+        assert_eq!(summer, Some(time("2242-07-01 10:00")));
+        assert!(Schedule::parse("daily 12:00 Etc/Unknown").is_err());
     }
 
     #[test]

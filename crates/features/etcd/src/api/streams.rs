@@ -2,7 +2,7 @@
 
 use super::Session;
 use super::access::Permissions;
-use super::wire::{Encoding, Message};
+use super::wire::{Encoding, Message as _, RequestMessage};
 use crate::rules::budget::ResponseBudget;
 use crate::rules::error::{Error, Result, code};
 use crate::rules::messages::{LeaseId, Request, WatchRequest};
@@ -41,7 +41,7 @@ impl Incoming {
     }
 
     /// Reads the next message. Returns `false` at the end of the stream. Cancel safe.
-    async fn read(&mut self, message: &mut dyn Message) -> Result<bool> {
+    async fn read(&mut self, message: &mut dyn RequestMessage) -> Result<bool> {
         while let Some(body) = &mut self.body {
             if let Some(bytes) = self.encoding.split(&mut self.buffer)? {
                 return self.encoding.decode(bytes, message).map(|()| true);

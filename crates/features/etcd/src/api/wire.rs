@@ -1,7 +1,7 @@
 //! The two encodings of calls: gRPC over HTTP/2, and the JSON of etcd's gateway.
 
 use crate::rules::error::{Error, Result, code};
-use crate::rules::json::Json;
+use crate::rules::json::ReadJson;
 use crate::rules::messages::{Request, Response, TxnRequest};
 use crate::rules::requests::OPS_MAX;
 use bytes::{Buf as _, Bytes, BytesMut};
@@ -25,14 +25,21 @@ const GRPC_STATUS: HeaderName = HeaderName::from_static("grpc-status");
 type HttpResponse = http::Response<Body>;
 
 /// A message with both encodings.
-pub(crate) trait Message: Json + Send + Sync {
+pub(crate) trait Message: Send + Sync {
     fn merge_protobuf(&mut self, bytes: Bytes) -> std::result::Result<(), prost::DecodeError>;
     fn protobuf_length(&self) -> usize;
     /// Appends the message with its gRPC prefix.
     fn write_grpc(&self, out: &mut Vec<u8>);
+    /// Fails if an enumeration has an unknown value, which only a request can contain.
+    fn write_json(&self, out: &mut Vec<u8>) -> serde_json::Result<()>;
 }
 
-impl<M: prost::Message + Json> Message for M {
+/// A message that clients send.
+pub(crate) trait RequestMessage: Message + ReadJson {}
+
+impl<M: Message + ReadJson> RequestMessage for M {}
+
+impl<M: prost::Message + serde::Serialize> Message for M {
     fn merge_protobuf(&mut self, bytes: Bytes) -> std::result::Result<(), prost::DecodeError> {
         self.merge(bytes)
     }
@@ -48,10 +55,14 @@ impl<M: prost::Message + Json> Message for M {
         out.extend_from_slice(&(length as u32).to_be_bytes());
         self.encode_raw(out);
     }
+
+    fn write_json(&self, out: &mut Vec<u8>) -> serde_json::Result<()> {
+        serde_json::to_writer(out, self)
+    }
 }
 
 impl Request {
-    pub(crate) fn message(&mut self) -> &mut dyn Message {
+    pub(crate) fn message(&mut self) -> &mut dyn RequestMessage {
         match self {
             Request::Range(it) => it,
             Request::Put(it) => it,
@@ -94,7 +105,7 @@ impl Encoding {
     }
 
     /// Decodes a body that contains exactly one message.
-    pub(crate) fn decode(self, mut body: Bytes, message: &mut dyn Message) -> Result<()> {
+    pub(crate) fn decode(self, mut body: Bytes, message: &mut dyn RequestMessage) -> Result<()> {
         if self == Encoding::Json {
             if 16 * OPS_MAX
                 < body.iter().map(|byte| usize::from(*byte == b',') + 4 * usize::from(*byte == b'{')).sum()
@@ -156,14 +167,15 @@ impl Encoding {
     }
 
     fn encode_between(self, json_start: &str, message: &dyn Message, json_end: &str) -> Bytes {
+        let mut bytes = Vec::new();
         if self == Encoding::Grpc {
-            let mut bytes = Vec::new();
             message.write_grpc(&mut bytes);
-            return bytes.into();
+        } else {
+            bytes.extend_from_slice(json_start.as_bytes());
+            message.write_json(&mut bytes).expect("a response contains no unknown enumeration value");
+            bytes.extend_from_slice(json_end.as_bytes());
         }
-        let mut text = json_start.to_owned();
-        message.write(&[], &mut text);
-        (text + json_end).into()
+        bytes.into()
     }
 
     /// A response with one encoded message.
@@ -294,7 +306,32 @@ fn size_of_txn(txn: &TxnRequest) -> usize {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::rules::messages::RequestOp;
+    use crate::rules::messages::{
+        Compare, Event, Header, KeyValue, Member, RangeRequest, RequestOp, WatchResponse, event,
+    };
+
+    #[test]
+    fn json_responses_use_the_names_and_forms_of_the_gateway() {
+        let kv = Some(KeyValue { key: b"\xff"[..].into(), mod_revision: 7, ..KeyValue::default() });
+        let events = vec![Event { r#type: event::Kind::Delete.into(), kv, prev_kv: None }];
+        let watch = WatchResponse { header: Header::at(7), events, ..WatchResponse::default() };
+        let event = r#"{"type":"DELETE","kv":{"key":"/w==","mod_revision":"7"}}"#;
+        let expected = format!(r#"{{"header":{{"revision":"7"}},"events":[{event}]}}"#);
+        assert_eq!(Encoding::Json.encode(&watch), expected);
+        let member = Member { id: 1, peer_ur_ls: vec!["a".into()], ..Member::default() };
+        assert_eq!(Encoding::Json.encode(&member), r#"{"ID":"1","peerURLs":["a"]}"#);
+    }
+
+    #[test]
+    fn json_requests_may_have_nulls_unknown_values_and_line_breaks() {
+        let body = r#"{"key":"YW\nJj","lease":null,"result":9,"target":"MOD","modRevision":3,"other":1}"#;
+        let mut compare = Compare::default();
+        Encoding::Json.decode(body.into(), &mut compare).unwrap();
+        let key = "abc".into();
+        assert_eq!(compare, Compare { key, result: 9, target: 2, mod_revision: 3, ..Compare::default() });
+        let error = Encoding::Json.decode(r#"{"limit":[]}"#.into(), &mut RangeRequest::default());
+        assert_eq!(error.unwrap_err().message, "malformed JSON request: limit: expected an integer");
+    }
 
     #[test]
     fn a_flood_of_operations_is_rejected_before_it_is_decoded() {

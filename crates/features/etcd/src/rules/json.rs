@@ -1,69 +1,42 @@
-//! The proto3 JSON mapping, as etcd's gateway applies it.
+//! Reads requests in the proto3 JSON mapping, as etcd's gateway applies it.
 //!
-//! In output, 64-bit integers are strings, bytes are base64, and default values are absent. Input
-//! may also use numbers and `camelCase` names. As in protobuf, unknown fields are skipped.
+//! `pbjson` writes the responses. Its reader rejects input that etcd accepts: `null` for a scalar,
+//! an unknown number for an enumeration, line breaks in base64, and both spellings of one field.
 
+use base64::Engine as _;
 use base64::alphabet::{STANDARD, URL_SAFE};
 use base64::engine::general_purpose::PAD;
 use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
-use base64::prelude::{BASE64_STANDARD, Engine as _};
 use bytes::Bytes;
 use serde_json::Value;
 
 /// The names of an enumeration's values, in numerical order. Empty for other types.
 pub(crate) type Names = &'static [&'static str];
 
-/// A message or a field with a JSON form.
-pub(crate) trait Json {
-    /// Whether a field with this value is omitted.
-    fn is_default(&self) -> bool {
-        false
-    }
-
-    fn write(&self, names: Names, out: &mut String);
-
+/// A request, or one of its fields.
+pub(crate) trait ReadJson {
     /// Replaces the default value. The error says what was expected.
     fn read(&mut self, names: Names, json: &Value) -> Result<(), String>;
 }
 
-pub(crate) fn write_object(fields: &[(&str, Names, &dyn Json)], out: &mut String) {
-    out.push('{');
-    for (at, (name, names, value)) in fields.iter().filter(|field| !field.2.is_default()).enumerate() {
-        out.extend([if at == 0 { "\"" } else { ",\"" }, name, "\":"]);
-        value.write(names, out);
-    }
-    out.push('}');
-}
-
-pub(crate) fn read_object(fields: &mut [(&str, Names, &mut dyn Json)], json: &Value) -> Result<(), String> {
+/// Reads fields, each given with its name and its `camelCase` name. Unknown fields are skipped.
+pub(crate) fn read_object(
+    fields: &mut [(&str, &str, Names, &mut dyn ReadJson)],
+    json: &Value,
+) -> Result<(), String> {
     let object = json.as_object().ok_or("expected an object")?;
-    for (name, names, value) in fields {
-        if let Some(json) = object.get(&camel_case(name)).or(object.get(*name)).filter(|it| !it.is_null()) {
+    for (name, camel_case, names, value) in fields {
+        if let Some(json) = object.get(*camel_case).or(object.get(*name)).filter(|it| !it.is_null()) {
             value.read(names, json).map_err(|why| format!("{name}: {why}"))?;
         }
     }
     Ok(())
 }
 
-fn camel_case(name: &str) -> String {
-    let mut words = name.split('_');
-    let first = words.next().unwrap_or_default().to_owned();
-    words.fold(first, |text, word| text + &word[..1].to_ascii_uppercase() + &word[1..])
-}
-
-/// Implements [`Json`] for a scalar, given functions that write and parse it.
+/// Implements [`ReadJson`] for a scalar, given a function that parses it.
 macro_rules! scalar {
-    ($type:ty, $expected:literal, $write:expr, $read:expr) => {
-        impl Json for $type {
-            fn is_default(&self) -> bool {
-                *self == <$type>::default()
-            }
-
-            fn write(&self, _: Names, out: &mut String) {
-                let write: fn(&$type, &mut String) = $write;
-                write(self, out);
-            }
-
+    ($type:ty, $expected:literal, $read:expr) => {
+        impl ReadJson for $type {
             fn read(&mut self, _: Names, json: &Value) -> Result<(), String> {
                 let read: fn(&Value) -> Option<$type> = $read;
                 *self = read(json).ok_or(concat!("expected ", $expected))?;
@@ -73,15 +46,10 @@ macro_rules! scalar {
     };
 }
 
-fn write_integer(number: &impl itoa::Integer, out: &mut String) {
-    out.extend(["\"", itoa::Buffer::new().format(*number), "\""]);
-}
-
-fn write_base64(bytes: &Bytes, out: &mut String) {
-    out.push('"');
-    BASE64_STANDARD.encode_string(bytes, out);
-    out.push('"');
-}
+scalar!(i64, "an integer", |it| it.as_i64().or_else(|| it.as_str()?.parse().ok()));
+scalar!(bool, "true or false", Value::as_bool);
+scalar!(Bytes, "base64 text", read_base64);
+scalar!(String, "a string", |it| Some(it.as_str()?.into()));
 
 fn read_base64(json: &Value) -> Option<Bytes> {
     const CONFIG: GeneralPurposeConfig = PAD.with_decode_padding_mode(DecodePaddingMode::Indifferent);
@@ -99,27 +67,8 @@ fn read_base64(json: &Value) -> Option<Bytes> {
         .map(Bytes::from)
 }
 
-scalar!(i64, "an integer", write_integer, |it| it.as_i64().or_else(|| it.as_str()?.parse().ok()));
-scalar!(u64, "an integer", write_integer, |it| it.as_u64().or_else(|| it.as_str()?.parse().ok()));
-scalar!(bool, "true or false", |it, out| *out += &it.to_string(), Value::as_bool);
-scalar!(Bytes, "base64 text", write_base64, read_base64);
-scalar!(String, "a string", |it, out| *out += &Value::from(&**it).to_string(), |it| Some(
-    it.as_str()?.into()
-));
-
 /// An enumeration.
-impl Json for i32 {
-    fn is_default(&self) -> bool {
-        *self == 0
-    }
-
-    fn write(&self, names: Names, out: &mut String) {
-        match names.get(*self as usize) {
-            Some(name) => out.extend(["\"", name, "\""]),
-            None => *out += &self.to_string(),
-        }
-    }
-
+impl ReadJson for i32 {
     fn read(&mut self, names: Names, json: &Value) -> Result<(), String> {
         let named = names.iter().position(|name| json == name).map(|at| at as i32);
         let number = named.or_else(|| json.as_i64()?.try_into().ok());
@@ -128,34 +77,13 @@ impl Json for i32 {
     }
 }
 
-impl<T: Json + Default> Json for Option<T> {
-    fn is_default(&self) -> bool {
-        self.is_none()
-    }
-
-    fn write(&self, names: Names, out: &mut String) {
-        self.iter().for_each(|it| it.write(names, out));
-    }
-
+impl<T: ReadJson + Default> ReadJson for Option<T> {
     fn read(&mut self, names: Names, json: &Value) -> Result<(), String> {
         self.insert(T::default()).read(names, json)
     }
 }
 
-impl<T: Json + Default> Json for Vec<T> {
-    fn is_default(&self) -> bool {
-        self.is_empty()
-    }
-
-    fn write(&self, names: Names, out: &mut String) {
-        out.push('[');
-        for (at, item) in self.iter().enumerate() {
-            out.extend((at != 0).then_some(','));
-            item.write(names, out);
-        }
-        out.push(']');
-    }
-
+impl<T: ReadJson + Default> ReadJson for Vec<T> {
     fn read(&mut self, names: Names, json: &Value) -> Result<(), String> {
         for json in json.as_array().ok_or("expected an array")? {
             let mut item = T::default();

@@ -2,9 +2,9 @@
 
 use super::budget::ResponseBudget;
 use super::error::Result;
-use super::messages::{
-    Compare, KeyValue, RangeRequest, compare_result, compare_target, sort_order, sort_target,
-};
+use super::messages::compare::{Operator, Target};
+use super::messages::range_request::{SortOrder, SortTarget};
+use super::messages::{Compare, KeyValue, RangeRequest};
 use bytes::Bytes;
 use std::cmp::Ordering;
 
@@ -52,21 +52,21 @@ impl Compare {
     pub(crate) fn holds(&self, kv: Option<&KeyValue>) -> bool {
         let missing = KeyValue::default();
         let found = kv.unwrap_or(&missing);
-        let order = match self.target {
-            compare_target::VALUE if kv.is_none() => return false,
-            compare_target::VALUE => found.value.cmp(&self.value),
-            compare_target::VERSION => found.version.cmp(&self.version),
-            compare_target::CREATE => found.create_revision.cmp(&self.create_revision),
-            compare_target::MOD => found.mod_revision.cmp(&self.mod_revision),
-            compare_target::LEASE => found.lease.cmp(&self.lease),
+        let order = match Target::try_from(self.target) {
+            Ok(Target::Value) if kv.is_none() => return false,
+            Ok(Target::Value) => found.value.cmp(&self.value),
+            Ok(Target::Version) => found.version.cmp(&self.version),
+            Ok(Target::Create) => found.create_revision.cmp(&self.create_revision),
+            Ok(Target::Mod) => found.mod_revision.cmp(&self.mod_revision),
+            Ok(Target::Lease) => found.lease.cmp(&self.lease),
             // etcd also accepts unknown targets and operators.
             _ => Ordering::Equal,
         };
-        match self.result {
-            compare_result::EQUAL => order.is_eq(),
-            compare_result::NOT_EQUAL => order.is_ne(),
-            compare_result::GREATER => order.is_gt(),
-            compare_result::LESS => order.is_lt(),
+        match Operator::try_from(self.result) {
+            Ok(Operator::Equal) => order.is_eq(),
+            Ok(Operator::NotEqual) => order.is_ne(),
+            Ok(Operator::Greater) => order.is_gt(),
+            Ok(Operator::Less) => order.is_lt(),
             _ => true,
         }
     }
@@ -93,8 +93,8 @@ impl<'a> Selection<'a> {
         let filters =
             [it.min_mod_revision, it.max_mod_revision, it.min_create_revision, it.max_create_revision];
         // Without an explicit order, etcd sorts only the first keys, whatever the target.
-        let needs_only_first = it.sort_order == sort_order::NONE
-            || (it.sort_order, it.sort_target) == (sort_order::ASCEND, sort_target::KEY);
+        let needs_only_first = it.sort_order == SortOrder::None as i32
+            || (it.sort_order, it.sort_target) == (SortOrder::Ascend as i32, SortTarget::Key as i32);
         if needs_only_first && filters == [0; 4] { self.limit.saturating_add(1) } else { usize::MAX }
     }
 
@@ -106,7 +106,7 @@ impl<'a> Selection<'a> {
         {
             return Ok(());
         }
-        if it.keys_only && it.sort_target != sort_target::VALUE {
+        if it.keys_only && it.sort_target != SortTarget::Value as i32 {
             kv.value = Bytes::new();
         }
         self.budget.add(kv.size())?;
@@ -129,16 +129,16 @@ impl<'a> Selection<'a> {
     fn sort_and_truncate(&mut self) {
         let RangeRequest { sort_order, sort_target, .. } = *self.request;
         self.kvs.sort_by(|a, b| {
-            let order = match sort_target {
-                sort_target::VERSION => a.version.cmp(&b.version),
-                sort_target::CREATE => a.create_revision.cmp(&b.create_revision),
-                sort_target::MOD => a.mod_revision.cmp(&b.mod_revision),
-                sort_target::VALUE => a.value.cmp(&b.value),
+            let order = match SortTarget::try_from(sort_target) {
+                Ok(SortTarget::Version) => a.version.cmp(&b.version),
+                Ok(SortTarget::Create) => a.create_revision.cmp(&b.create_revision),
+                Ok(SortTarget::Mod) => a.mod_revision.cmp(&b.mod_revision),
+                Ok(SortTarget::Value) => a.value.cmp(&b.value),
                 _ => a.key.cmp(&b.key),
             };
-            match sort_order {
-                sort_order::NONE | sort_order::ASCEND => order,
-                sort_order::DESCEND => order.reverse(),
+            match SortOrder::try_from(sort_order) {
+                Ok(SortOrder::None | SortOrder::Ascend) => order,
+                Ok(SortOrder::Descend) => order.reverse(),
                 _ => Ordering::Equal,
             }
         });
@@ -157,7 +157,7 @@ mod tests {
     fn a_sorted_range_needs_memory_only_for_its_limit() {
         let value = Bytes::from(vec![0; 1 << 20]);
         let select = |limit| {
-            let (sort_order, sort_target) = (sort_order::DESCEND, sort_target::VERSION);
+            let (sort_order, sort_target) = (SortOrder::Descend as i32, SortTarget::Version as i32);
             let request = RangeRequest { limit, sort_order, sort_target, ..RangeRequest::default() };
             let mut budget = ResponseBudget::default();
             let mut selection = Selection::new(&request, &mut budget);

@@ -2,7 +2,7 @@
 
 use super::error::{Error, Result, code};
 use super::messages::{
-    DeleteRangeRequest, PutRequest, RangeRequest, Request, RequestOp, TxnRequest, sort_target,
+    DeleteRangeRequest, PutRequest, RangeRequest, Request, RequestOp, TxnRequest, range_request::SortTarget,
 };
 use super::range::Keys;
 use super::rows::KEY_BYTES_MAX;
@@ -81,9 +81,7 @@ impl Op<'_> {
             {
                 Err(Error::EMPTY_KEY)
             }
-            Op::Range(range) if !(sort_target::KEY..=sort_target::VALUE).contains(&range.sort_target) => {
-                Err(Error::INVALID_SORT)
-            }
+            Op::Range(range) if SortTarget::try_from(range.sort_target).is_err() => Err(Error::INVALID_SORT),
             Op::Put(put) if put.ignore_value && !put.value.is_empty() => Err(Error::VALUE_PROVIDED),
             Op::Put(put) if put.ignore_lease && put.lease != 0 => Err(Error::LEASE_PROVIDED),
             Op::Txn(txn) => {

@@ -9,7 +9,8 @@ use crate::rules::budget::ResponseBudget;
 use crate::rules::draft::{Commit, CommittedEvent, LazyVersion};
 use crate::rules::error::{Error, Result};
 use crate::rules::messages::{
-    Event, Header, KeyValue, WatchCreateRequest, WatchRequest, WatchResponse, event_kind, filter,
+    Event, Header, KeyValue, WatchCreateRequest, WatchRequest, WatchResponse, event::Kind,
+    watch_create_request::Filter,
 };
 use crate::rules::range::Keys;
 use crate::rules::rows::{Head, KEY_BYTES_MAX};
@@ -210,8 +211,9 @@ impl WatchStream {
         for bound in [&mut request.key, &mut request.range_end] {
             *bound = Bytes::copy_from_slice(&bound[..bound.len().min(KEY_BYTES_MAX + 1)]);
         }
-        request.filters =
-            (filter::NOPUT..=filter::NODELETE).filter(|it| request.filters.contains(it)).collect();
+        request.filters = (Filter::Noput as i32..=Filter::Nodelete as i32)
+            .filter(|it| request.filters.contains(it))
+            .collect();
         self.watch_bytes += request.size();
         // Revision 1 is the empty space, which has no log row.
         let next = if start == 0 { self.revision + 1 } else { start.max(2) };
@@ -313,8 +315,8 @@ impl Watch {
     ) -> Result<(Vec<&'a CommittedEvent>, i64)> {
         let (keys, mut selected) = (self.request.keys(), Vec::<&CommittedEvent>::new());
         for event in commits.iter().skip_while(|it| it.last < self.next).flat_map(|it| &it.events) {
-            let filter = if event.new.is_some() { filter::NOPUT } else { filter::NODELETE };
-            let is_wanted = keys.contains(&event.key) && !self.request.filters.contains(&filter);
+            let filter = if event.new.is_some() { Filter::Noput } else { Filter::Nodelete };
+            let is_wanted = keys.contains(&event.key) && !self.request.filters.contains(&filter.into());
             if !is_wanted || !(self.next..=last).contains(&event.revision) {
                 continue;
             }
@@ -339,7 +341,7 @@ impl Watch {
             || KeyValue { key: event.key.clone(), mod_revision: event.revision, ..KeyValue::default() };
         let kv = loaded(event.new.as_ref()).unwrap_or_else(deletion);
         Event {
-            kind: if event.new.is_some() { event_kind::PUT } else { event_kind::DELETE },
+            r#type: if event.new.is_some() { Kind::Put } else { Kind::Delete }.into(),
             prev_kv: loaded(self.previous(event)).filter(|_| kv.create_revision != event.revision),
             kv: Some(kv),
         }

@@ -5,7 +5,7 @@
 use std::cell::OnceCell;
 
 use base64::prelude::{BASE64_STANDARD, Engine};
-use serde::Deserialize;
+use sourcemap::SourceMap;
 
 /// The maximum size of a source map in base64, which bounds the time and memory used to decode it.
 const MAP_BYTES_MAX: usize = 8 << 20;
@@ -52,19 +52,21 @@ impl StackFormatter {
     }
 
     fn original(&self, line: u32, column: u32) -> Option<String> {
-        let map = self.map.get_or_init(|| SourceMap::decode(inline_map(&self.code)?)).as_ref()?;
+        let map = self.map.get_or_init(|| decode_map(&self.code)).as_ref()?;
         // QuickJS counts bytes from 1, whereas source maps count UTF-16 code units from 0.
         let line = line.checked_sub(1)?;
         let text = self.code.lines().nth(line as usize)?;
         let before = &text[..text.floor_char_boundary(column.saturating_sub(1) as usize)];
         let column = if before.is_ascii() { before.len() } else { before.encode_utf16().count() };
-        let after = map.segments.partition_point(|it| it.generated <= (line, column as u32));
-        // A column within the indentation belongs to the line's first segment.
-        let mut nearest = map.segments[after.saturating_sub(1)..].iter().take(2);
-        let [source, line, column] = nearest.find(|it| it.generated.0 == line)?.original?;
-        let name = map.sources.get(source as usize)?;
+        let token = map.lookup_token(line, column as u32).filter(|token| token.get_dst_line() == line);
+        // A column within the indentation belongs to the line's first token.
+        let token = token.or_else(|| map.tokens().find(|token| token.get_dst_line() == line))?;
+        let name = token.get_source()?;
         let printable = name.len() <= NAME_BYTES_MAX && !name.contains(char::is_control);
-        printable.then(|| format!("{name}:{}:{}", u64::from(line) + 1, u64::from(column) + 1))
+        // In a malformed map, negative positions wrap around.
+        let [line, column] = [token.get_src_line(), token.get_src_col()].map(i32::try_from);
+        let (line, column) = (i64::from(line.ok()?) + 1, i64::from(column.ok()?) + 1);
+        printable.then(|| format!("{name}:{line}:{column}"))
     }
 }
 
@@ -76,73 +78,6 @@ fn inline_map(code: &str) -> Option<&str> {
     (base64.len() <= MAP_BYTES_MAX).then_some(base64)
 }
 
-struct SourceMap {
-    sources: Vec<String>,
-    /// In the order of the generated code.
-    segments: Vec<Segment>,
-}
-
-struct Segment {
-    /// The line and column at which the segment starts.
-    generated: (u32, u32),
-    /// The source index, line and column. Code that the bundler added has none.
-    original: Option<[u32; 3]>,
-}
-
-impl SourceMap {
-    fn decode(base64: &str) -> Option<Self> {
-        #[derive(Deserialize)]
-        struct Fields {
-            sources: Vec<String>,
-            mappings: String,
-        }
-        let Fields { sources, mappings } =
-            serde_json::from_slice(&BASE64_STANDARD.decode(base64).ok()?).ok()?;
-        let (mut segments, mut original) = (Vec::new(), [0_u32; 3]);
-        let (mut rest, mut generated) = (mappings.as_bytes(), (0_u32, 0_u32));
-        let has_field = |rest: &[u8]| !matches!(rest, [] | [b',' | b';', ..]);
-        loop {
-            if has_field(rest) {
-                generated.1 = generated.1.checked_add(take_number(&mut rest)?.try_into().ok()?)?;
-                let mapped = has_field(rest);
-                if mapped {
-                    for field in &mut original {
-                        *field = field.checked_add_signed(take_number(&mut rest)?)?;
-                    }
-                }
-                if has_field(rest) {
-                    // The index of an identifier's name, which is not needed.
-                    take_number(&mut rest)?;
-                }
-                segments.push(Segment { generated, original: mapped.then_some(original) });
-            }
-            match rest.split_off_first() {
-                None => return Some(Self { sources, segments }),
-                Some(b';') => generated = (generated.0 + 1, 0),
-                Some(b',') => {}
-                Some(_) => return None,
-            }
-        }
-    }
-}
-
-/// Consumes a base64 variable-length quantity (VLQ), whose lowest bit is the sign.
-fn take_number(rest: &mut &[u8]) -> Option<i32> {
-    let mut bits = 0_u64;
-    for position in 0..7 {
-        let digit = match *rest.split_off_first()? {
-            it @ b'A'..=b'Z' => it - b'A',
-            it @ b'a'..=b'z' => it - b'a' + 26,
-            it @ b'0'..=b'9' => it - b'0' + 52,
-            b'+' => 62,
-            b'/' => 63,
-            _ => return None,
-        };
-        bits |= u64::from(digit & 31) << (5 * position);
-        if digit < 32 {
-            let magnitude = i32::try_from(bits >> 1).ok()?;
-            return Some(if bits & 1 == 0 { magnitude } else { -magnitude });
-        }
-    }
-    None
+fn decode_map(code: &str) -> Option<SourceMap> {
+    SourceMap::from_slice(&BASE64_STANDARD.decode(inline_map(code)?).ok()?).ok()
 }

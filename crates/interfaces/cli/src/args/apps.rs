@@ -239,7 +239,7 @@ pub struct ReplayArgs {
     pub app: String,
     /// The handler's name
     pub handler: String,
-    /// Replay only rows written after this timestamp, such as '5m ago'
+    /// Replay only rows written after this timestamp, such as '5m ago' or 2026-01-31T12:00 (UTC)
     #[arg(long, value_name = "TIMESTAMP", value_parser = parse_time)]
     pub since: Option<TxClock>,
     /// Table to replay, if the handler is triggered by several tables
@@ -276,7 +276,7 @@ pub struct RunsArgs {
     pub app: String,
     /// Show this run with its steps, waiting events and dead letters
     pub run: Option<String>,
-    /// List the runs that were due after this timestamp, oldest first
+    /// List the runs that were due after this timestamp (UTC unless it has an offset), oldest first
     #[arg(long, value_name = "TIMESTAMP", value_parser = parse_time, default_value = "1h ago", conflicts_with = "run")]
     pub since: TxClock,
     /// Retry the run's failing events and dead letters now

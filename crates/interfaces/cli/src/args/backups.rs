@@ -163,7 +163,7 @@ pub struct RestoreArgs {
     /// New directory into which to restore the whole cell
     #[arg(conflicts_with_all = ["table", "name", "replace", "key", "end"])]
     pub dir: Option<PathBuf>,
-    /// Timestamp to restore to, such as '5m ago' [default: the latest]
+    /// Timestamp to restore to, such as '5m ago' or 2026-01-31T12:00 (UTC) [default: the latest]
     #[arg(long, value_name = "TIMESTAMP", value_parser = parse_time)]
     pub at: Option<TxClock>,
     /// Number of cohorts in the new cell, a power of two [default: the same as in the backup]
@@ -244,7 +244,8 @@ pub struct RewindArgs {
     /// The table: a name from the schema, or an ID such as 0x1
     #[arg(required_unless_present = "expired")]
     pub table: Option<String>,
-    /// Timestamp to rewind to, such as '5m ago'. It must be within the table's retention period
+    /// Timestamp to rewind to, such as '5m ago' or 2026-01-31T12:00 (UTC). It must be within the
+    /// table's retention period
     #[arg(long = "at", value_name = "TIMESTAMP", value_parser = parse_time, required_unless_present = "expired")]
     pub to: Option<TxClock>,
     /// Restore rows that expired early because a clock was ahead. Applies to all tables unless a

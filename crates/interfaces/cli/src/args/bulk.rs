@@ -78,7 +78,8 @@ pub struct ImportArgs {
 pub struct ExportArgs {
     /// Table to export: a name from the schema, or an ID such as 0x1
     pub table: String,
-    /// Export the table as of this timestamp, such as '5m ago' [default: now]
+    /// Export the table as of this timestamp, such as '5m ago' or 2026-01-31T12:00 (UTC)
+    /// [default: now]
     #[arg(long = "at", value_name = "TIMESTAMP", value_parser = parse_time)]
     pub until: Option<TxClock>,
     /// Write only the values, one per line

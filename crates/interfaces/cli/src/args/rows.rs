@@ -71,7 +71,7 @@ pub struct GetArgs {
     /// The row.
     #[command(flatten)]
     pub row: RowArgs,
-    /// Read the row as of this timestamp, such as '5m ago'
+    /// Read the row as of this timestamp, such as '5m ago' or 2026-01-31T12:00 (UTC)
     #[arg(long, value_name = "TIMESTAMP", value_parser = parse_time)]
     pub at: Option<TxClock>,
     /// Read from all cells in the replication group and print the newest value, with a warning for
@@ -98,7 +98,7 @@ pub struct PutArgs {
     /// Write only if the row does not exist
     #[arg(long, conflicts_with = "if_unchanged_since")]
     pub create: bool,
-    /// Write only if the row has not changed since this timestamp
+    /// Write only if the row has not changed since this timestamp (UTC unless it has an offset)
     #[arg(long, value_name = "TIMESTAMP", value_parser = parse_time)]
     pub if_unchanged_since: Option<TxClock>,
     /// Like --create, but succeed without writing if the row exists
@@ -118,7 +118,7 @@ pub struct DeleteArgs {
     /// The row.
     #[command(flatten)]
     pub row: RowArgs,
-    /// Delete only if the row has not changed since this timestamp
+    /// Delete only if the row has not changed since this timestamp (UTC unless it has an offset)
     #[arg(long, value_name = "TIMESTAMP", value_parser = parse_time)]
     pub if_unchanged_since: Option<TxClock>,
     /// Print JSON
@@ -151,7 +151,8 @@ pub struct WatchArgs {
     /// Watch only rows whose keys begin with this prefix
     #[arg(long, conflicts_with = "key")]
     pub prefix: Option<OsString>,
-    /// Start with the changes after this timestamp, such as '5m ago' [default: now]
+    /// Start with the changes after this timestamp, such as '5m ago' or 2026-01-31T12:00 (UTC)
+    /// [default: now]
     #[arg(long, value_name = "TIMESTAMP", value_parser = parse_time)]
     pub since: Option<TxClock>,
     /// Print JSON, one line per change
@@ -171,7 +172,7 @@ pub struct ScanArgs {
     /// Print at most N rows
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     pub limit: Option<u64>,
-    /// Read as of this timestamp, such as '5m ago'
+    /// Read as of this timestamp, such as '5m ago' or 2026-01-31T12:00 (UTC)
     #[arg(long, value_name = "TIMESTAMP", value_parser = parse_time)]
     pub at: Option<TxClock>,
     /// Print the rows in descending order

@@ -284,7 +284,9 @@ impl<'a> RequestHeaders<'a> {
                      only one of the two.",
                 ));
             }
-            return Ok(Some(TxId::from_be_bytes(ring::digest::digest(&ring::digest::SHA256, key).as_ref())));
+            return Ok(Some(TxId::from_be_bytes(
+                aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, key).as_ref(),
+            )));
         }
         self.transaction_id
             .map(|value| {

@@ -115,7 +115,8 @@ impl Parameter {
     }
 }
 
-pub(crate) const TIMESTAMP: &str = "A timestamp, in microseconds since the Unix epoch or in RFC 3339 format. It may be up to 2 s in the \
+pub(crate) const TIMESTAMP: &str = "A timestamp, in microseconds since the Unix epoch or in ISO 8601 format, such as \
+     2026-01-31 or 2026-01-31T12:00Z. Without an offset, it is in UTC. It may be up to 2 s in the \
      future, in which case the request waits until then.";
 const VERSIONS: &str = "Either * or a list of versions, such as \"0x4FC23BE9A3251\".";
 

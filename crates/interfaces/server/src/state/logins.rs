@@ -1,16 +1,10 @@
 //! Federated authentication with JSON Web Tokens (JWT, RFC 7519) signed by an external service. The
 //! access list specifies the trusted issuers and their public key files.
 
-use jsonwebtoken::crypto::{CryptoProvider, JwtVerifier, KeyUtils};
 use jsonwebtoken::dangerous::insecure_decode_claims;
 use jsonwebtoken::errors::{Error, ErrorKind};
 use jsonwebtoken::jwk::{AlgorithmParameters, EllipticCurve, Jwk, JwkSet};
-use jsonwebtoken::signature::{self, Verifier};
-use jsonwebtoken::{Algorithm, DecodingKey, DecodingKeyKind, Validation, decode, decode_header};
-use ring::signature::{
-    ECDSA_P256_SHA256_FIXED, ED25519, RSA_PKCS1_2048_8192_SHA256, RsaPublicKeyComponents, UnparsedPublicKey,
-    VerificationAlgorithm,
-};
+use jsonwebtoken::{Algorithm, DecodingKey, Validation, decode, decode_header};
 use serde::Deserialize;
 use skein_cell::{Cell, Job, JobReport, JobResult, Next};
 use skein_model::access::{AccessState, Login, Principal};
@@ -25,41 +19,6 @@ const LOOK_EVERY: Duration = Duration::from_secs(10);
 const FILE_BYTES_MAX: u64 = 1 << 20;
 /// The maximum length of a user name, in bytes. OpenID Connect allows 255.
 const SUBJECT_BYTES_MAX: usize = 255;
-
-/// Verifies signatures with `ring`. Signing is not supported.
-static RING: CryptoProvider = CryptoProvider {
-    signer_factory: |_, _| Err(ErrorKind::UnsupportedAlgorithm.into()),
-    verifier_factory: |algorithm, key| Ok(Box::new(RingVerifier { algorithm: *algorithm, key: key.clone() })),
-    key_utils: KeyUtils::new_unimplemented(),
-};
-
-struct RingVerifier {
-    algorithm: Algorithm,
-    key: DecodingKey,
-}
-
-impl JwtVerifier for RingVerifier {
-    fn algorithm(&self) -> Algorithm {
-        self.algorithm
-    }
-}
-
-impl Verifier<Vec<u8>> for RingVerifier {
-    fn verify(&self, message: &[u8], signature: &Vec<u8>) -> Result<(), signature::Error> {
-        let with = |algorithm: &'static dyn VerificationAlgorithm, key: &[u8]| {
-            UnparsedPublicKey::new(algorithm, key).verify(message, signature)
-        };
-        let verified = match (self.algorithm, self.key.kind()) {
-            (Algorithm::RS256, DecodingKeyKind::RsaModulusExponent { n, e }) => {
-                RsaPublicKeyComponents { n, e }.verify(&RSA_PKCS1_2048_8192_SHA256, message, signature)
-            }
-            (Algorithm::ES256, DecodingKeyKind::SecretOrDer(key)) => with(&ECDSA_P256_SHA256_FIXED, key),
-            (Algorithm::EdDSA, DecodingKeyKind::SecretOrDer(key)) => with(&ED25519, key),
-            _ => return Err(signature::Error::new()),
-        };
-        verified.map_err(|_| signature::Error::new())
-    }
-}
 
 /// The reason that a JWT was not accepted.
 #[derive(Debug, PartialEq, Eq)]
@@ -154,13 +113,6 @@ impl Job for Issuers {
 }
 
 impl Issuers {
-    pub(crate) fn new() -> Issuers {
-        // Ignore the error, which means that another server in this process has already installed
-        // the provider.
-        let _ = RING.install_default();
-        Issuers::default()
-    }
-
     fn read(&self, access: &AccessState) {
         for path in access.issuers().map(|issuer| &issuer.keys) {
             let before = read_locked(&self.0).files.get(path).cloned();
@@ -268,10 +220,10 @@ fn algorithm(key: &Jwk) -> Option<Algorithm> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use aws_lc_rs::rand::SystemRandom;
+    use aws_lc_rs::signature::{ECDSA_P256_SHA256_FIXED_SIGNING, EcdsaKeyPair, KeyPair as _};
     use base64::Engine as _;
     use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;
-    use ring::rand::SystemRandom;
-    use ring::signature::{ECDSA_P256_SHA256_FIXED_SIGNING, EcdsaKeyPair, KeyPair as _};
     use serde_json::{Value, json};
 
     const URL: &str = "https://login";
@@ -288,7 +240,7 @@ mod tests {
         fn new() -> Bench {
             let (kind, random) = (&ECDSA_P256_SHA256_FIXED_SIGNING, SystemRandom::new());
             let pkcs8 = EcdsaKeyPair::generate_pkcs8(kind, &random).unwrap();
-            let key = EcdsaKeyPair::from_pkcs8(kind, pkcs8.as_ref(), &random).unwrap();
+            let key = EcdsaKeyPair::from_pkcs8(kind, pkcs8.as_ref()).unwrap();
             let (x, y) = key.public_key().as_ref()[1..].split_at(32);
             let jwk = json!({"kty": "EC", "crv": "P-256", "x": BASE64.encode(x), "y": BASE64.encode(y)});
             let file = tempfile::NamedTempFile::new().unwrap();
@@ -298,7 +250,7 @@ mod tests {
                 "issuer acme {{ url: \"{URL}\"; audience: skein; roles: groups; keys: \"{path}\"; }};"
             );
             let access = AccessState::default().put_list(&list, None, |_| None).unwrap();
-            let issuers = Issuers::new();
+            let issuers = Issuers::default();
             issuers.read(&access);
             Bench { key, issuers, access, file }
         }
@@ -360,7 +312,7 @@ mod tests {
     #[test]
     fn a_token_is_not_called_invalid_before_the_keys_have_been_read() {
         let mut bench = Bench::new();
-        bench.issuers = Issuers::new();
+        bench.issuers = Issuers::default();
         assert_eq!(bench.check(&claims()).unwrap_err(), Rejection::KeysPending);
         std::fs::write(bench.file.path(), "no keys").unwrap();
         bench.issuers.read(&bench.access);
@@ -406,8 +358,8 @@ mod tests {
             check(&format!("{message}.")).unwrap_err();
             let public = bench.key.public_key().as_ref();
             for secret in [public, &public[1..]] {
-                let secret = ring::hmac::Key::new(ring::hmac::HMAC_SHA256, secret);
-                let tag = BASE64.encode(ring::hmac::sign(&secret, message.as_bytes()));
+                let secret = aws_lc_rs::hmac::Key::new(aws_lc_rs::hmac::HMAC_SHA256, secret);
+                let tag = BASE64.encode(aws_lc_rs::hmac::sign(&secret, message.as_bytes()));
                 check(&format!("{message}.{tag}")).unwrap_err();
             }
         }

@@ -218,6 +218,7 @@ fn unauthenticated(what: &str) -> Box<Problem> {
              Nothing changed."
         ),
     )
+    .text("reason", what)
     .header(WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"))
 }
 

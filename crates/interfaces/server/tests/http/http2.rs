@@ -84,7 +84,7 @@ fn each_stream_authenticates_separately() {
     let token = AccessToken::draw([7; AccessToken::RANDOM_BYTES]);
     let server = Running::with(true, |config| {
         config.access = Access::Users;
-        let digest = ring::digest::digest(&ring::digest::SHA256, token.secret.as_bytes());
+        let digest = aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, token.secret.as_bytes());
         config.local_key = Some((token.id, SecretHash(digest.as_ref().try_into().unwrap())));
     });
     run(async {

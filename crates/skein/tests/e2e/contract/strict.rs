@@ -187,7 +187,7 @@ fn the_parameter_at_reads_the_past_as_a_number_or_as_a_date() {
     let since_epoch = std::time::Duration::from_micros(first);
     let date = humantime::format_rfc3339_micros(std::time::UNIX_EPOCH + since_epoch).to_string();
     let read = format!(r#"[{{"table":"{}","key":"a"}}]"#, table.name());
-    for at in [first.to_string(), date.replace('Z', "+00:00"), date] {
+    for at in [first.to_string(), date.replace('Z', "+00:00"), date.replace('Z', ""), date] {
         let row = table.solo.get(&format!("{}?at={at}", table.named_row("a")));
         assert_eq!((row.text(), row.number("read-txclock")), ("1", first), "{at}");
         assert_eq!(table.ask("GET", "a", &[("Read-TxClock", &at)], "").text(), "1");

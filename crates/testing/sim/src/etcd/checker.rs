@@ -6,7 +6,7 @@ use bytes::Bytes;
 use skein_etcd::Error;
 use skein_etcd::messages::{
     Event, Header, KeyValue, PutRequest, RangeRequest, RangeResponse, Request, Response, TxnRequest,
-    WatchCreateRequest, WatchResponse, event_kind,
+    WatchCreateRequest, WatchResponse, event::Kind,
 };
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -113,7 +113,7 @@ impl Truth {
                 let old: Option<KeyValue> = state.remove(&new.key);
                 require(new.mod_revision == at, "is missing, or an earlier one is repeated")?;
                 require(event.prev_kv == old, "has the wrong previous value")?;
-                if event.kind == event_kind::PUT {
+                if event.r#type == Kind::Put as i32 {
                     let expected = old.map_or((at, 1), |old| (old.create_revision, old.version + 1));
                     require((new.create_revision, new.version) == expected, "has the wrong version")?;
                     require(events.len() == 1, "combines requests")?;

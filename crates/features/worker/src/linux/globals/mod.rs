@@ -1,13 +1,13 @@
 //! The web platform's globals, such as `crypto` and `URL`. The JavaScript modules in this directory
-//! define the interfaces and are compiled on first use. The algorithms come from `ring` and `url`.
+//! define the interfaces and are compiled on first use. The algorithms come from `aws-lc-rs` and
+//! `url`.
 //!
 //! Binary arguments arrive as base64, because borrowing a QuickJS buffer requires unsafe code.
 //! Results are copied into the script's heap, where they count against its memory limit. The
 //! watchdog ends a computation that exceeds the CPU time limit.
 
+use aws_lc_rs::{digest, hmac, pbkdf2};
 use base64::prelude::{BASE64_STANDARD, Engine};
-use ring::rand::{SecureRandom, SystemRandom};
-use ring::{digest, hmac, pbkdf2};
 use rquickjs::{Ctx, Error, Function, IntoJs, Module, Object, Result, TypedArray, Value};
 use subtle::ConstantTimeEq;
 use url::{Url, quirks};
@@ -68,7 +68,8 @@ fn cryptography(arguments: &[&str]) -> Option<Vec<u8>> {
     match *arguments {
         ["random", length] => {
             let mut output = zeros(length)?;
-            SystemRandom::new().fill(&mut output).ok()?;
+            // AWS-LC's generator opens files, which the sandbox forbids.
+            getrandom::fill(&mut output).ok()?;
             Some(output)
         }
         ["digest", hash, data] => {

@@ -168,7 +168,7 @@ impl Port {
             }
             (verb, path) => Err(Error::new(
                 code::UNIMPLEMENTED,
-                &format!("the etcd API does not support {verb} {path:.200}; see docs/etcd/compatibility.md"),
+                &format!("the etcd API does not support {verb} {path:.200}; see docs/etcd/index.md"),
             )),
         }
     }

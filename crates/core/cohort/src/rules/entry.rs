@@ -2,7 +2,7 @@
 //!
 //! The sequencer checks conditions before proposing, so an entry contains outcomes and can be
 //! applied regardless of the state of the rows. The layout, with little-endian integers, is also
-//! documented in `docs/format/records.md`:
+//! documented in `docs/format/index.md`:
 //!
 //! ```text
 //! | version u8 = 7 | term u64 | first u64 | proposer u64 | sequence u64 | ceiling u64 |

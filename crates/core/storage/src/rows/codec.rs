@@ -1,5 +1,5 @@
 //! Encodes rows, versions and outcomes as engine keys and values. The diagrams also appear in
-//! `docs/format/store.md`.
+//! `docs/format/index.md`.
 
 use super::header::{self, VersionHeader, header_bytes, put_header};
 use super::origins::IndexEntry;

@@ -43,8 +43,7 @@ async fn name_server() -> SocketAddr {
         while let Ok((len, from)) = udp.recv_from(&mut query).await {
             let mut reply = reply(&query[..len]);
             if 512 < reply.len() {
-                reply.truncate(512);
-                reply[2] |= 2;
+                reply = Message::from_vec(&reply).unwrap().truncate().to_vec().unwrap();
             }
             udp.send_to(&[!reply[0], reply[1]], from).await.unwrap();
             udp.send_to(&reply, from).await.unwrap();

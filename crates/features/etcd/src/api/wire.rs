@@ -330,7 +330,7 @@ mod tests {
         let key = "abc".into();
         assert_eq!(compare, Compare { key, result: 9, target: 2, mod_revision: 3, ..Compare::default() });
         let error = Encoding::Json.decode(r#"{"limit":[]}"#.into(), &mut RangeRequest::default());
-        assert_eq!(error.unwrap_err().message, "malformed JSON request: limit: expected an integer");
+        assert_eq!(error.unwrap_err().message, "skein: malformed JSON request: limit: expected an integer");
     }
 
     #[test]

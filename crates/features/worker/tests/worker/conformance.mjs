@@ -33,6 +33,7 @@ const CASES = [
     "http://u:p%40ss@example.com/b%20c?%C3%A9=%27#%60"],
   [() => ["münchen", "MU\u0308NCHEN", "xn--mnchen-3ya"].map(it => new URL(`https://${it}.example/`).href),
     Array(3).fill("https://xn--mnchen-3ya.example/")],
+  [() => Object.assign(new URL("https://a"), { host: "bücher.example" }).host, "xn--bcher-kva.example"],
   [() => ["http://0x7f.1", "http://[0:0::1]:81", "blob:https://a/x", "a://b"].map(it => new URL(it).origin),
     ["http://127.0.0.1", "http://[::1]:81", "https://a", "null"]],
   [() => ["", "//c", "?", "../../d", "\\\\e", "\ud800"].map(it => new URL(it, "ws://a/b?q#f")),

@@ -81,7 +81,8 @@ fn a_stack_has_only_the_frames_of_the_app() {
 const COMMENT: &str = "//# sourceMappingURL=data:application/json;base64,";
 
 fn with_map(code: &str, mappings: &str) -> String {
-    let map = json!({"version": 3, "sources": ["src/lib.ts", "src/main.ts", "a\nb"], "mappings": mappings});
+    let sources = ["src/lib.ts", "src/main.ts", "a\nb"];
+    let map = json!({"version": 3, "sources": sources, "names": ["a"], "mappings": mappings});
     format!("{code}\n{COMMENT}{}\n", BASE64_STANDARD.encode(map.to_string()))
 }
 

@@ -47,7 +47,7 @@ fn unsupported_input_is_explained() {
     for (code, error) in [
         ("digest('MD5', '')", "NotSupportedError: the algorithm MD5 is not supported; use SHA-1"),
         ("timingSafeEqual(undefined, undefined)", "a string or a Uint8Array"),
-        ("pbkdf2('SHA-256', '', '', 2 ** 32, 32)", "iterations must be"),
+        ("pbkdf2('SHA-256', '', '', 2 ** 31, 32)", "iterations must be"),
         ("pbkdf2('SHA-256', '', '', 0, 32)", "iterations must be"),
         ("pbkdf2('SHA-256', '', '', 1, 2 ** 31)", "from 1 to 65536"),
         ("crypto.subtle.encrypt()", "encrypt is not supported"),
@@ -56,8 +56,6 @@ fn unsupported_input_is_explained() {
         ("new TextDecoder('latin1')", "only UTF-8"),
         ("new TextDecoder().decode(undefined, { stream: true })", "stream option"),
         ("structuredClone(1, { transfer: [new ArrayBuffer()] })", "transfer option"),
-        ("new URL('https://bücher.example')", "Punycode"),
-        ("new URL('https://a').host = 'bücher.example'", "Punycode"),
     ] {
         let report = worker.call("f", json!(code));
         assert_error(&report, error);
@@ -68,7 +66,7 @@ fn unsupported_input_is_explained() {
 #[test]
 fn native_functions_obey_the_limits() {
     for (code, cpu_millis, error) in [
-        ("try { pbkdf2('SHA-512', '', '', 2 ** 32 - 1, 65536) } catch {}", 200, "CPU time"),
+        ("try { pbkdf2('SHA-512', '', '', 2 ** 31 - 1, 65536) } catch {}", 200, "CPU time"),
         (
             "[new ArrayBuffer(30 << 20),
               Array.from({ length: 40 }, () => pbkdf2('SHA-256', '', '', 1, 65536))].length",

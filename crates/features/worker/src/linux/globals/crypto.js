@@ -53,7 +53,7 @@ export function pbkdf2(hash, password, salt, iterations, bytes) {
     nameOf(hash, HASHES),
     base64("the password", password),
     base64("the salt", salt),
-    count("the number of iterations", iterations, 2 ** 32 - 1),
+    count("the number of iterations", iterations, 2 ** 31 - 1),
     count("the number of bytes", bytes, OUTPUT_BYTES_MAX),
   )
 }

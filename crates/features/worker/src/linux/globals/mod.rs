@@ -9,6 +9,7 @@
 use aws_lc_rs::{digest, hmac, pbkdf2};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use rquickjs::{Ctx, Error, Function, IntoJs, Module, Object, Result, TypedArray, Value};
+use std::num::NonZeroI32;
 use subtle::ConstantTimeEq;
 use url::{Url, quirks};
 
@@ -80,7 +81,9 @@ fn cryptography(arguments: &[&str]) -> Option<Vec<u8>> {
             Some(hmac::sign(&key, &bytes(data)?).as_ref().to_vec())
         }
         ["pbkdf2", hash, password, salt, iterations, length] => {
-            let (iterations, mut output) = (iterations.parse().ok()?, zeros(length)?);
+            // AWS-LC panics above `i32::MAX` iterations.
+            let iterations = iterations.parse::<NonZeroI32>().ok()?.try_into().ok()?;
+            let mut output = zeros(length)?;
             pbkdf2::derive(algorithms(hash)?.1, iterations, &bytes(salt)?, &bytes(password)?, &mut output);
             Some(output)
         }

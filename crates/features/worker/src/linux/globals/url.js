@@ -4,8 +4,6 @@ const { native } = import.meta.prelude
 
 const COMPONENTS =
   "href protocol username password host hostname port pathname search hash".split(" ")
-const NON_ASCII = /[^\0-\x7f]|%[89a-f]/i
-const PUNYCODE = "a non-ASCII host name must be written in Punycode"
 
 const string = value => `${value}`.toWellFormed()
 
@@ -119,14 +117,13 @@ export class URL {
     this.#components = parse(url, base)
     if (this.#components) return
     // The message omits the URL, which may contain a password.
-    throw new TypeError(`Invalid URL${NON_ASCII.test(`${url}${base}`) ? ` (${PUNYCODE})` : ""}`)
+    throw new TypeError("Invalid URL")
   }
 
   static canParse(url, base) { return parse(url, base) !== undefined }
   static parse(url, base) { return URL.canParse(url, base) ? new URL(url, base) : null }
 
   #set(name, value) {
-    if (name.startsWith("host") && NON_ASCII.test(value)) throw new TypeError(PUNYCODE)
     this.#components = native.compute(["url", this.href, name, value])
   }
 

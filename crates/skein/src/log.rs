@@ -2,7 +2,7 @@
 
 use crate::config::CheckedConfig;
 use crate::serve_args::LogFormat;
-use skein_admin::RecentLog;
+use skein_admin::{AUDIT_TARGET, RecentLog};
 use skein_cli::error::{CliError, Exit};
 use std::io;
 use std::sync::LazyLock;
@@ -39,13 +39,17 @@ pub fn start(config: &CheckedConfig) -> Result<(), CliError> {
 }
 
 /// Parses a list of `LEVEL` and `TARGET=LEVEL` directives. The [`Targets`] parser would treat a
-/// misspelt level as a target and log nothing.
+/// misspelt level as a target and log nothing. No directive filters the audit log.
 fn parse_filter(text: &str) -> Result<Targets, String> {
-    text.split(',').map(str::trim).try_fold(Targets::new(), |filter, directive| {
+    let audit = Targets::new().with_target(AUDIT_TARGET, LevelFilter::INFO);
+    text.split(',').map(str::trim).try_fold(audit, |filter, directive| {
         let (target, level) =
             directive.split_once('=').map_or((None, directive), |(it, level)| (Some(it), level));
         match (target, level.parse::<LevelFilter>().ok().filter(|_| !level.is_empty())) {
             (None, Some(level)) => Ok(filter.with_default(level)),
+            (Some(AUDIT_TARGET), Some(level)) if level < LevelFilter::INFO => {
+                Err("the audit log cannot be turned off; remove the directive for `audit`".to_owned())
+            }
             (Some(target), Some(level)) if !target.is_empty() => Ok(filter.with_target(target, level)),
             _ => Err(format!("{directive:?} is neither a level nor TARGET=LEVEL")),
         }
@@ -61,9 +65,17 @@ mod tests {
     fn a_filter_has_levels_per_target_and_rejects_a_misspelt_level() {
         let filter = parse_filter("warn, skein_server=debug").unwrap();
         assert!(filter.would_enable("skein_server::http", &Level::DEBUG));
-        assert!(filter.would_enable("audit", &Level::WARN) && !filter.would_enable("audit", &Level::INFO));
+        assert!(filter.would_enable("skein", &Level::WARN) && !filter.would_enable("skein", &Level::INFO));
         for wrong in ["inof", "", "info,", "=info", "audit=", "audit=loud"] {
             assert!(parse_filter(wrong).is_err(), "{wrong}");
         }
+    }
+
+    #[test]
+    fn no_filter_silences_the_audit_log() {
+        for text in ["warn", "off", "skein=info", "info,a=off", "error,audit=info"] {
+            assert!(parse_filter(text).unwrap().would_enable(AUDIT_TARGET, &Level::INFO), "{text}");
+        }
+        assert!(parse_filter("info,audit=warn").is_err());
     }
 }

@@ -31,7 +31,7 @@ mod welcome;
 
 pub use ddl::{TableError, TablePut, TableSpec, Tables};
 pub use openapi::document as openapi_document;
-pub use recent_log::RecentLog;
+pub use recent_log::{AUDIT_TARGET, RecentLog};
 
 use skein_cell::{Cell, Service};
 use skein_server::Extensions;

@@ -14,7 +14,7 @@ const LINES_MAX: usize = 1000;
 /// The maximum length of a message or field value, in bytes.
 const TEXT_BYTES_MAX: usize = 1000;
 /// The tracing target for log lines that contain user names and keys.
-const AUDIT: &str = "audit";
+pub const AUDIT_TARGET: &str = "audit";
 /// The log field that holds the text of a response. That text is intended for one user and may
 /// contain keys, so the field is shown only to users who are permitted to read audit lines.
 const PRIVATE_FIELD: &str = "detail";
@@ -75,7 +75,7 @@ impl RecentLog {
         let mut kept = locked(&self.0);
         kept.last_time = wall_micros().max(kept.last_time + 1);
         line.time = kept.last_time;
-        let lines = if target == AUDIT { &mut kept.audit } else { &mut kept.plain };
+        let lines = if target == AUDIT_TARGET { &mut kept.audit } else { &mut kept.plain };
         if lines.len() == LINES_MAX {
             lines.pop_front();
         }

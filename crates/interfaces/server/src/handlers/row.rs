@@ -169,7 +169,7 @@ fn show_read(
     let headers = response.headers_mut();
     headers.reserve(12);
     put_read(headers, reply.read_time);
-    put_version(headers, reply.time);
+    put_version(headers, reply.time, reply.read_time);
     if reply.time < scope.taken_over {
         headers.extend(scope.etag(reply.time).map(|tag| (Some(ETAG), tag)));
     }
@@ -385,7 +385,7 @@ pub(crate) async fn commit(
             let headers = response.headers_mut();
             headers.reserve(8);
             if let [_] = rows {
-                put_version(headers, time);
+                put_version(headers, time, time);
             } else {
                 headers.insert(&VALUE_TX_CLOCK, number_value(time.0));
             }
@@ -451,8 +451,8 @@ pub fn unchanged(view: &View<'_>, row: &RowName, why: PatchFault) -> Box<Problem
         PatchFault::HiddenFromIndex { .. } => (
             Kind::NeedsJson,
             format!(
-                "The value for the row {row} is JSON but has a different media type, so the unique \
-                 index{named} cannot check it. Send it as application/json."
+                "The value for the row {row} is JSON but has a different media type, so the \
+                 index{named} would miss it. Send it as application/json."
             ),
         ),
         PatchFault::NoRow => (

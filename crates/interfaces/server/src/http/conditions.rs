@@ -94,12 +94,14 @@ impl Conditions {
     pub(crate) fn weigh(&self, time: TxClock) -> Verdict {
         match (&self.if_match, self.unmodified_since) {
             (Some(tags), _) if !tags.contain(time) => return Verdict::Failed("If-Match"),
-            (None, Some(date)) if date < time.seconds() => return Verdict::Failed("If-Unmodified-Since"),
+            (None, Some(date)) if start_of_second(date) < time => {
+                return Verdict::Failed("If-Unmodified-Since");
+            }
             _ => {}
         }
         match (&self.if_none_match, self.modified_since) {
             (Some(tags), _) if tags.contain(time) => Verdict::NotModified,
-            (None, Some(date)) if time.seconds() <= date => Verdict::NotModified,
+            (None, Some(date)) if time <= start_of_second(date) => Verdict::NotModified,
             _ => Verdict::Send,
         }
     }
@@ -125,7 +127,7 @@ impl Conditions {
             Some(Tags::Listed(times)) => expects.push(Expect::VersionIn(times)),
             None => {
                 if let Some(date) = self.unmodified_since {
-                    expects.push(Expect::NotAfter(end_of_second(date)));
+                    expects.push(Expect::NotAfter(start_of_second(date)));
                 }
             }
         }
@@ -149,7 +151,7 @@ pub(crate) fn latest_in_headers(headers: &RequestHeaders<'_>) -> Option<TxClock>
     }
     let conditions = Conditions::parse(headers).unwrap_or_default();
     let dates = [conditions.modified_since, conditions.unmodified_since];
-    let dates = dates.map(|date| date.map(|seconds| TxClock(seconds.saturating_mul(1_000_000))));
+    let dates = dates.map(|date| date.map(start_of_second));
     let tags = [conditions.if_match, conditions.if_none_match].map(|tags| match tags {
         Some(Tags::Listed(times)) => times.into_iter().max(),
         _ => None,
@@ -192,9 +194,10 @@ pub(crate) fn expects_of(
     Ok(expects)
 }
 
-/// The last microsecond of a second, because an HTTP date stands for the whole second.
-fn end_of_second(seconds: u64) -> TxClock {
-    TxClock(seconds.saturating_mul(1_000_000).saturating_add(999_999))
+/// The instant that an HTTP date stands for. If a date covered its whole second, a condition would
+/// miss a second write within that second. See [`put_version`](super::reply::put_version).
+fn start_of_second(seconds: u64) -> TxClock {
+    TxClock(seconds.saturating_mul(1_000_000))
 }
 
 /// An HTTP date as seconds since the Unix epoch.
@@ -271,8 +274,8 @@ mod tests {
     }
 
     const T: TxClock = TxClock(1_435_000_000_500_000);
-    const T_DATE: &str = "Mon, 22 Jun 2015 19:06:40 GMT";
-    const BEFORE: &str = "Mon, 22 Jun 2015 19:06:39 GMT";
+    const T_DATE: &str = "Mon, 22 Jun 2015 19:06:41 GMT";
+    const BEFORE: &str = "Mon, 22 Jun 2015 19:06:40 GMT";
 
     fn weigh(pairs: &[(&'static str, &str)]) -> Verdict {
         conditions(pairs).unwrap().weigh(T)
@@ -347,7 +350,7 @@ mod tests {
         assert_eq!(expects(&[("if-match", "0x1")]), [Expect::VersionIn(vec![TxClock(1)])]);
         assert_eq!(expects(&[("if-none-match", "0x1")]), [Expect::VersionNotIn(vec![TxClock(1)])]);
         let limit = expects(&[("if-unmodified-since", T_DATE)]);
-        assert_eq!(limit, [Expect::NotAfter(TxClock(1_435_000_000_999_999))]);
+        assert_eq!(limit, [Expect::NotAfter(TxClock(1_435_000_001_000_000))]);
         assert!(limit[0].holds(T, true), "the date that we send as Last-Modified has to pass");
         assert_eq!(expects(&[("if-modified-since", T_DATE)]), []);
     }

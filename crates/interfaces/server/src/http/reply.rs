@@ -74,12 +74,16 @@ pub fn put_version_tag(response: &mut Response<Body>, version: u64) {
 }
 
 /// Adds the version of a row as `Value-TxClock`, `ETag` and `Last-Modified`.
-pub(crate) fn put_version(headers: &mut HeaderMap, time: TxClock) {
+///
+/// The date is rounded up to a whole second if the version was still the newest at that second,
+/// according to `read_time`. A condition on the date then holds for exactly this version. Otherwise
+/// the date is rounded down, and such a condition treats the row as modified.
+pub(crate) fn put_version(headers: &mut HeaderMap, time: TxClock, read_time: TxClock) {
     headers.insert(&VALUE_TX_CLOCK, number_value(time.0));
     if let Some(value) = etag_value(time) {
         headers.insert(ETAG, value);
     }
-    if let Some(value) = date_value(time.seconds()) {
+    if let Some(value) = date_value(time.0.div_ceil(1_000_000).min(read_time.max(time).seconds())) {
         headers.insert(LAST_MODIFIED, value);
     }
 }
@@ -119,10 +123,13 @@ mod tests {
     #[test]
     fn a_version_is_said_in_three_ways() {
         let mut headers = HeaderMap::new();
-        put_version(&mut headers, TxClock(0x4_FC23_BE9A_3251));
+        let time = TxClock(0x4_FC23_BE9A_3251);
+        put_version(&mut headers, time, time);
         assert_eq!(headers["value-txclock"], "1403130358674001");
         assert_eq!(headers["etag"], "\"0x4FC23BE9A3251\"");
         assert_eq!(headers["last-modified"], "Wed, 18 Jun 2014 22:25:58 GMT");
+        put_version(&mut headers, time, TxClock::MAX);
+        assert_eq!(headers["last-modified"], "Wed, 18 Jun 2014 22:25:59 GMT");
     }
 
     #[test]
@@ -130,7 +137,7 @@ mod tests {
         assert!(date_value(DATE_SECONDS_END - 1).is_some());
         assert!(date_value(DATE_SECONDS_END).is_none());
         let mut headers = HeaderMap::new();
-        put_version(&mut headers, TxClock::MAX);
+        put_version(&mut headers, TxClock::MAX, TxClock::MAX);
         assert!(!headers.contains_key("last-modified"));
     }
 

@@ -3,13 +3,14 @@
 
 use crate::support::shared::{Table, etag, problem, problem_saying, written};
 use crate::support::wire::Connection;
+use crate::support::within;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 const PAST: &str = "Thu, 01 Jan 1970 00:00:01 GMT";
 
-/// Formats a timestamp as an HTTP date, truncated to the second.
+/// Formats a timestamp as an HTTP date, rounded up to a whole second.
 fn date_of(time: u64) -> String {
-    httpdate::fmt_http_date(UNIX_EPOCH + Duration::from_micros(time))
+    httpdate::fmt_http_date(UNIX_EPOCH + Duration::from_secs(time.div_ceil(1_000_000)))
 }
 
 /// The value of an ETag header in a test case.
@@ -85,12 +86,13 @@ impl Case {
                 Tag::Other => Some((name, etag(version + 1))),
             });
         }
-        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_micros() as u64;
+        // A row that was never written needs a date within the retained history.
+        let recent = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_micros() as u64 - 1_000_000;
         for (name, when) in [("If-Unmodified-Since", self.unmodified), ("If-Modified-Since", self.modified)] {
             headers.extend(match when {
                 When::Absent => None,
                 When::Before => Some((name, PAST.to_owned())),
-                When::After => Some((name, date_of(now.max(version)))),
+                When::After => Some((name, date_of(recent.max(version)))),
             });
         }
         headers
@@ -319,10 +321,24 @@ fn a_malformed_date_is_ignored_by_reads_and_rejected_by_writes() {
 }
 
 #[test]
-fn a_date_means_the_whole_of_its_second() {
+fn a_date_cannot_hide_a_write_in_the_same_second() {
+    let table = Table::new();
+    for round in 0..20 {
+        table.put("a", "0");
+        let date = table.get("a").said("last-modified").to_owned();
+        table.put("a", "1");
+        assert_eq!(table.ask("PUT", "a", &[("If-Unmodified-Since", &date)], "2").status, 412, "{round}");
+        assert_eq!(table.ask("GET", "a", &[("If-Unmodified-Since", &date)], "").status, 412, "{round}");
+        assert_eq!(table.ask("GET", "a", &[("If-Modified-Since", &date)], "").text(), "1", "{round}");
+    }
+}
+
+#[test]
+fn the_date_of_a_version_identifies_it_once_its_second_has_passed() {
     let table = Table::new();
     let time = table.put("a", "1");
-    let said = table.get("a").said("last-modified").to_owned();
+    let said = date_of(time);
+    within(|| (table.get("a").said("last-modified") == said).then_some(()));
     let known = table.ask("GET", "a", &[("If-Modified-Since", &said)], "");
     assert_eq!((known.status, known.number("value-txclock")), (304, time));
     assert_eq!(table.ask("GET", "a", &[("If-Unmodified-Since", &said)], "").status, 200);

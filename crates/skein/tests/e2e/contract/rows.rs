@@ -26,7 +26,8 @@ pub fn seconds(date: &str) -> u64 {
 fn version(reply: &Reply) -> u64 {
     let time = reply.number("value-txclock");
     assert_eq!(reply.said("etag"), etag(time));
-    assert_eq!(seconds(reply.said("last-modified")), time / 1_000_000);
+    let read_time = reply.header("read-txclock").map_or(time, |_| reply.number("read-txclock"));
+    assert_eq!(seconds(reply.said("last-modified")), time.div_ceil(1_000_000).min(read_time / 1_000_000));
     time
 }
 

@@ -34,6 +34,7 @@ pub use cell::{
 pub use peer::alerts::Alerts;
 pub use peer::drives::DirectoryRecovery;
 pub use peer::formats::check_file_formats;
+pub use peer::index_builds::{CoverageReader, IndexCoverage};
 pub use peer::jobs::JobReport;
 pub use peer::options::{CellOptions, LogOpener, OpenError, OwnerCheck};
 pub use peer::phases::{PhaseTimes, RequestPhase};

@@ -18,6 +18,7 @@ pub(crate) mod gossip;
 pub(crate) mod groups;
 pub(crate) mod hail_file;
 pub(crate) mod handle;
+pub(crate) mod index_builds;
 pub(crate) mod issued;
 pub(crate) mod jobs;
 pub(crate) mod marks;

@@ -1,5 +1,5 @@
 //! Secondary indexes: extracting index keys from values, and the hidden rows that store them. See
-//! `docs/internals/indexes.md` for the design.
+//! `crates/features/values/README.md` for the design.
 
 use crate::anchor::place;
 use crate::decimal::Decimal;
@@ -44,12 +44,12 @@ impl Index {
         self.rows.0.wrapping_sub(FIRST_INDEX.0) as u32
     }
 
-    /// Whether the value would bypass a unique index: it contains the indexed field, but its media
-    /// type is not JSON.
+    /// Whether the value would bypass the index: it contains the indexed field, but its media type
+    /// is not JSON.
     pub fn misses(&self, value: &Value, budget: &mut Budget) -> Result<bool, OverBudget> {
         let text = value.bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&value.bytes);
         let begins_like_json = matches!(text.trim_ascii_start().first(), Some(b'{' | b'['));
-        let is_candidate = self.is_unique && (begins_like_json || self.pointer.is_empty());
+        let is_candidate = begins_like_json || self.pointer.is_empty();
         if !is_candidate || !matches!(value.content_type, ContentType::Other(_)) {
             return Ok(false);
         }
@@ -243,7 +243,8 @@ pub struct UniqueReservation {
     pub rows: TableId,
     /// The index key.
     pub index_key: IndexKey,
-    /// The timestamp at which the index was searched for the index key.
+    /// A timestamp, no later than the search for the index key, at which the table had the
+    /// configuration that the search relied on.
     pub searched: TxClock,
     /// Whether another row has the index key, in which case the operation must be rejected.
     pub is_taken: bool,

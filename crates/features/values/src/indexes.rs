@@ -5,13 +5,32 @@ pub(crate) mod state;
 
 use crate::handle::Values;
 use futures_util::future::BoxFuture;
-use skein_cell::{IndexQuery, IndexScan, RequestError, codec};
+use skein_cell::{Cell, IndexCoverage, IndexQuery, IndexScan, RequestError};
 use skein_model::index::Index;
 use skein_model::system_tables::INDEX_STATES;
 use skein_model::{TableId, TxClock};
 use state::{IndexState, TableIndexes};
 use std::collections::BTreeMap;
 use tokio::time::Instant;
+
+/// See [`skein_cell::CoverageReader`].
+pub(crate) fn read_coverage(
+    cell: Cell,
+    table: TableId,
+    index: Index,
+    deadline: Instant,
+) -> BoxFuture<'static, Result<(IndexCoverage, TxClock), RequestError>> {
+    Box::pin(async move {
+        let read = cell.read_boxed(INDEX_STATES, TableIndexes::key(table), None, deadline).await?;
+        let coverage = match TableIndexes::decode(read.value.as_ref())?.states.get(&index) {
+            Some(state @ IndexState::Building(_)) if state.is_stuck() => IndexCoverage::Stalled,
+            Some(IndexState::Building(_)) => IndexCoverage::Growing,
+            // An index without a state has been removed, so no write depends on its entries.
+            Some(IndexState::Checking(_) | IndexState::Ready) | None => IndexCoverage::Complete,
+        };
+        Ok((coverage, read.read_time))
+    })
+}
 
 impl Values {
     /// Starts a query. The inner error is the state of an index that is not ready, or `None` if its
@@ -58,7 +77,6 @@ impl Values {
         deadline: Instant,
     ) -> Result<(Option<TxClock>, TableIndexes), RequestError> {
         let read = self.read_boxed(INDEX_STATES, TableIndexes::key(table), at, deadline).await?;
-        let Some(value) = read.value else { return Ok(Default::default()) };
-        Ok((Some(read.time), codec::from_value("index state", &value)?))
+        Ok((read.value.is_some().then_some(read.time), TableIndexes::decode(read.value.as_ref())?))
     }
 }

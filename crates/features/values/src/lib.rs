@@ -1,7 +1,7 @@
 //! Large values, and secondary index builds and queries.
 //!
-//! `docs/internals/large-values.md` and `docs/internals/indexes.md` describe how they work. Index
-//! entries are written by the sequencer, in the same log entry as their row.
+//! The crate's `README.md` describes how they work. Index entries are written by the sequencer, in
+//! the same log entry as their row.
 #![forbid(unsafe_code)]
 
 mod api;
@@ -17,6 +17,7 @@ pub use large::{Download, FETCHED_AT_ONCE, Upload, UploadError, keys_of_chunks};
 
 /// Starts the jobs that build indexes and delete unused chunks.
 pub fn start(cell: &skein_cell::Cell) {
+    cell.track_index_builds(indexes::read_coverage);
     cell.start_job(indexes::build::BuildIndexes::default());
     cell.start_job(large::sweep::DeleteChunks);
 }

@@ -1,5 +1,6 @@
-//! Queries on secondary indexes. `docs/internals/indexes.md` describes how indexes work.
+//! Queries on secondary indexes. `crates/features/values/README.md` describes them.
 
+mod coverage;
 mod reservations;
 
 use crate::cell::{Cell, MemoryMeter, Scan, step_deadline};

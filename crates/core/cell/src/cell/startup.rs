@@ -113,6 +113,7 @@ impl Cell {
             copy_throttle: Arc::new(CopyThrottle::new(options.copy_rate)),
             scans_at_once: Arc::new(Semaphore::new(SCANS_PER_PROCESSOR * processors())),
             look_ups: skein_cohort::LookUpPool::new(options.memory.clone()),
+            index_builds: Default::default(),
             issued: Default::default(),
             client,
             reclaims: Reclaims::default(),

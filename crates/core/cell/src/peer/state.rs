@@ -11,6 +11,7 @@ use crate::peer::facts::PublishedFacts;
 use crate::peer::follower_reads::FollowerReadDemand;
 use crate::peer::gossip::Gossip;
 use crate::peer::groups::Groups;
+use crate::peer::index_builds::IndexBuilds;
 use crate::peer::issued::IssuedTimestamps;
 use crate::peer::jobs::Jobs;
 use crate::peer::marks::Marks;
@@ -60,6 +61,7 @@ pub(crate) struct PeerState {
     pub(crate) scans_at_once: Arc<Semaphore>,
     /// See [`skein_cohort::CohortOptions::look_ups`].
     pub(crate) look_ups: Arc<LookUpPool>,
+    pub(crate) index_builds: IndexBuilds,
     pub(crate) issued: IssuedTimestamps,
     pub(crate) marks: Arc<Marks>,
     pub(crate) rebuilds: Rebuilds,

@@ -202,8 +202,8 @@ pub enum RequestError {
     },
     /// The transaction adds index keys to unique indexes, and must reserve them first.
     #[error(
-        "timed out while checking unique indexes: concurrent writes use the same values, or the batch is \
-         large"
+        "timed out while checking unique indexes: an index is still being built, concurrent writes use the \
+         same values, or the batch is large"
     )]
     Unreserved {
         /// The index keys.

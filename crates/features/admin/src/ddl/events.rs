@@ -7,12 +7,13 @@ use super::Tables;
 use crate::ddl::TableError;
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, try_join_all};
-use skein_cell::{DroppedTable, PutSchemaError, RequestError, ScanRequest, TxOutcome};
+use skein_cell::{Cell, DroppedTable, PutSchemaError, RequestError, ScanRequest, TxOutcome};
 use skein_model::system_tables::DROPPED_TABLES;
 use skein_model::{
     BulkDeletion, KeyRange, RowOp, Slice, TableEvent, TableId, Transaction, TxClock, TxId, WriteOp,
     is_table_name,
 };
+use skein_values::Values;
 use tokio::time::Instant;
 
 impl Tables {
@@ -83,6 +84,8 @@ impl Tables {
     }
 
     /// Adds a dropped table to the schema if it is missing. Always creates a new schema version.
+    ///
+    /// Also activates the table's indexes, so that they check its very first write.
     async fn return_name(
         &self,
         table: &DroppedTable,
@@ -107,6 +110,9 @@ impl Tables {
                 }
             };
             if self.replace_schema(&schema, state.schema_version, deadline).await? {
+                if schema.configs().contains_key(&table.id) {
+                    Values::new(Cell::clone(self)).settle_indexes(Instant::now()).await?;
+                }
                 return Ok(());
             }
         }

@@ -3,10 +3,10 @@
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
-use skein_cell::codec;
+use skein_cell::{RequestError, codec};
 use skein_model::index::Index;
 use skein_model::system_tables::{INDEX_STATES, MARKERS};
-use skein_model::{Marker, RowOp, Slice, TableConfig, TableEvent, TableId, WriteOp};
+use skein_model::{Marker, RowOp, Slice, TableConfig, TableEvent, TableId, Value, WriteOp};
 use std::collections::BTreeMap;
 
 /// The build state of an index.
@@ -39,7 +39,7 @@ pub(crate) enum Blocker {
     #[default]
     None,
     TooManyElements(Bytes),
-    /// The value is JSON but has a non-JSON media type, so it would bypass a unique index.
+    /// The value is JSON but has a non-JSON media type, so it would bypass the index.
     WrongMediaType(Bytes),
 }
 
@@ -103,6 +103,11 @@ impl TableIndexes {
         Bytes::copy_from_slice(&table.0.to_be_bytes())
     }
 
+    /// Decodes the value of the row. A table without a row has no indexes.
+    pub(crate) fn decode(value: Option<&Value>) -> Result<TableIndexes, RequestError> {
+        Ok(value.map(|value| codec::from_value("index state", value)).transpose()?.unwrap_or_default())
+    }
+
     pub(crate) fn config(&self) -> TableConfig {
         TableConfig { indexes: self.states.keys().cloned().collect(), compresses: self.compresses }
     }
@@ -139,7 +144,7 @@ impl TableIndexes {
     pub(crate) fn markers(&self, table: TableId, purged: &[TableId], slices: &[Slice]) -> Vec<RowOp> {
         let purges = purged.iter().map(|hidden| (*hidden, TableEvent::Purged, Marker::value()));
         let events = purges.chain([(table, TableEvent::Configured, self.config().value())]);
-        let to_all = |(table, event, value): (_, _, skein_model::Value)| {
+        let to_all = |(table, event, value): (_, _, Value)| {
             let key = move |slice: &Slice| Marker::new(table, event, *slice).key();
             slices.iter().map(move |slice| RowOp::new(MARKERS, key(slice), WriteOp::Update(value.clone())))
         };

@@ -62,7 +62,7 @@ fn a_query_finds_rows_by_value_by_range_and_by_elements() {
     }
     written(&shop.put("x", json!({"more": {"tags": ["red", "big", "red"]}})));
     written(&shop.put("y", json!({"more": {"tags": "red"}})));
-    written(&ask(&shop.server.http, "PUT", "/t/z", &[("Content-Type", "text/plain")], b"{\"n\":10}"));
+    written(&ask(&shop.server.http, "PUT", "/t/z", &[("Content-Type", "text/plain")], b"n = 10"));
     for (query, keys) in [
         ("by=n", "edbafcg"),
         ("by=n&is=1e1", "af"),
@@ -261,18 +261,61 @@ fn a_unique_index_names_itself_and_cannot_be_bypassed_with_a_media_type() {
 }
 
 #[test]
+fn an_ordinary_index_rejects_json_that_it_would_miss() {
+    let shop = Shop::new(&["--index", "user"]);
+    for media_type in ["text/plain;charset=UTF-8", "application/vnd.api+json"] {
+        let reply =
+            ask(&shop.server.http, "PUT", "/t/a", &[("Content-Type", media_type)], br#"{"user":"ann"}"#);
+        assert_eq!(problem(&reply, 415, "needs-json")["index"], "user", "{media_type}");
+    }
+}
+
+/// A table whose index takes longer to build than a schema change waits for it.
+fn shop_with_many_rows() -> Shop {
+    let shop = Shop::new(&[]);
+    for first in (0..MANY_ROWS).step_by(2000) {
+        let put = |n: usize| json!({"table": "t", "key": format!("{n:05}"), "op": "put", "value": {"n": n}});
+        written(&shop.ask("POST", "/batch-write", (first..first + 2000).map(put).collect()));
+    }
+    shop
+}
+
+const MANY_ROWS: usize = 30_000;
+
+/// Checks that the value of the row that a build reaches last is taken.
+fn assert_last_value_is_taken(shop: &Shop) {
+    let reply = within(|| Some(shop.put("new", json!({"n": MANY_ROWS - 1}))).filter(|it| it.status < 500));
+    problem(&reply, 409, "duplicate");
+    within(|| (shop.get("by=n&is=7").status == 200).then_some(()));
+}
+
+#[test]
+#[ignore = "takes ten seconds or more; .ci/run includes it"]
+fn a_unique_index_accepts_no_duplicate_while_it_is_built_or_after_its_table_is_restored() {
+    let shop = shop_with_many_rows();
+    shop.table(&["set", "t", "--unique", "n"]);
+    assert_last_value_is_taken(&shop);
+    shop.table(&["drop", "t", "--yes"]);
+    shop.table(&["restore", "t"]);
+    assert_last_value_is_taken(&shop);
+}
+
+#[test]
 fn a_new_unique_index_reports_old_json_that_has_another_media_type() {
     let shop = Shop::new(&[]);
     written(&shop.put("a", json!({"n": 1})));
+    written(&shop.put("d", json!({"n": 3})));
     for (target, text) in [("/t/b", "no JSON"), ("/t/c", r#"{"n":1}"#)] {
         written(&ask(&shop.server.http, "PUT", target, &[("Content-Type", "text/plain")], text.as_bytes()));
     }
     shop.table(&["set", "t", "--unique", "n"]);
     within(|| shop.table(&["list"]).contains("rewritten as application/json: \"c\"").then_some(()));
     problem(&shop.get("by=n"), 503, "index-building");
+    // The blocked build has not reached the last row.
+    problem(&shop.put("c", json!({"n": 3})), 409, "duplicate");
     written(&shop.put("c", json!({"n": 2})));
     within(|| (shop.get("by=n").status == 200).then_some(()));
-    assert_eq!(shop.keys("by=n"), "ac");
+    assert_eq!(shop.keys("by=n"), "acd");
 }
 
 #[test]

@@ -8,6 +8,7 @@
 
 use super::{IndexQuery, index_keys_of};
 use crate::cell::Cell;
+use crate::peer::index_builds::IndexCoverage;
 use crate::rules::api::TxOutcome;
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, try_join_all};
@@ -50,15 +51,41 @@ impl Cell {
             let rows = tx.ops.iter().enumerate().map(|(position, op)| ((op.table, op.key.clone()), position));
             let positions: BTreeMap<_, _> = rows.collect();
             let mut reservations = Vec::new();
+            let op_of = |wanted: &Unreserved, key: &Bytes| {
+                Some(&tx.ops[*positions.get(&(wanted.table, key.clone()))?])
+            };
+            let timed_out = || RequestError::Unreserved { index_keys: index_keys.clone() };
+            // The sequencer asks again for a reservation that predates the table's configuration.
+            let mut expects = tx.ops.iter().flat_map(|op| &op.expect);
+            let is_repeated = expects.any(|expect| matches!(expect, Expect::Reserved(_)));
+            let by_index = || index_keys.chunk_by(|a, b| a.index.rows == b.index.rows);
+            let mut coverages = BTreeMap::new();
+            for wanted in by_index() {
+                let coverage = cell.await_coverage(&wanted[0], is_repeated, deadline).await?;
+                coverages.insert(wanted[0].index.rows, coverage.ok_or_else(timed_out)?);
+            }
             for index_keys in index_keys.chunks(RESERVATIONS_AT_ONCE) {
-                let op_of = |wanted: &Unreserved, key: &Bytes| {
-                    Some(&tx.ops[*positions.get(&(wanted.table, key.clone()))?])
-                };
                 cell.take_reservations(&tx.id, index_keys, deadline).await?;
                 reservations.extend(
                     try_join_all(index_keys.iter().map(|it| cell.search_index_key(it, &op_of, deadline)))
                         .await?,
                 );
+            }
+            let mut unchecked = reservations.iter_mut();
+            for wanted in by_index() {
+                let (coverage, covered_at) = coverages[&wanted[0].index.rows];
+                let holders = match coverage {
+                    IndexCoverage::Stalled => {
+                        cell.scan_for_holders(wanted, deadline).await?.ok_or_else(timed_out)?
+                    }
+                    _ => Vec::new(),
+                };
+                for (wanted, reservation) in wanted.iter().zip(&mut unchecked) {
+                    reservation.searched = reservation.searched.min(covered_at);
+                    reservation.is_taken |= holders.iter().any(|(index_key, row)| {
+                        *index_key == wanted.index_key && conflicts(wanted, row, op_of(wanted, row))
+                    });
+                }
             }
             // Also detect duplicates within the transaction, which may assign the same index key to
             // two rows.
@@ -88,7 +115,7 @@ impl Cell {
         op_of: &(impl Fn(&Unreserved, &Bytes) -> Option<&'a RowOp> + Sync),
         deadline: Instant,
     ) -> Result<UniqueReservation, RequestError> {
-        let Unreserved { table, key, index, index_key } = wanted;
+        let Unreserved { table, index, index_key, .. } = wanted;
         let query = IndexQuery {
             table: *table,
             index: index.clone(),
@@ -98,15 +125,8 @@ impl Cell {
             at: None,
         };
         let (mut scan, mut is_taken) = (self.search_index(query, deadline).await?, false);
-        let loses_index_key = |op: &RowOp| match &op.op {
-            _ if op.or_skip => false,
-            WriteOp::Update(value) => {
-                index_keys_of(index, Some(value)).is_some_and(|index_keys| !index_keys.contains(index_key))
-            }
-            op => *op == WriteOp::Delete,
-        };
         while !is_taken && let Some((_, row)) = scan.next(1, 0).await?.pop() {
-            is_taken = row.key != *key && !op_of(wanted, &row.key).is_some_and(loses_index_key);
+            is_taken = conflicts(wanted, &row.key, op_of(wanted, &row.key));
         }
         Ok(UniqueReservation {
             rows: index.rows,
@@ -176,4 +196,16 @@ impl Cell {
         }
         Ok(false)
     }
+}
+
+/// Whether a row that has the wanted index key still has it after the transaction, and is not the
+/// row that wants it. `op` is the transaction's operation on that row.
+fn conflicts(wanted: &Unreserved, row: &Bytes, op: Option<&RowOp>) -> bool {
+    let loses_index_key = |op: &RowOp| match &op.op {
+        _ if op.or_skip => false,
+        WriteOp::Update(value) => index_keys_of(&wanted.index, Some(value))
+            .is_some_and(|index_keys| !index_keys.contains(&wanted.index_key)),
+        op => *op == WriteOp::Delete,
+    };
+    *row != wanted.key && !op.is_some_and(loses_index_key)
 }

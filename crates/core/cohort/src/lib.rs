@@ -26,7 +26,7 @@ pub use cohort::participant::Undecided;
 pub use cohort::relocation::ReplicaCopy;
 pub use cohort::{Cohort, CohortOptions, LookUpPool, Read, Scan, ScanOptions};
 pub use leader::memory_tables::{MemoryTables, MemoryWrite};
-pub use leader::proposer::Room;
+pub use leader::proposer::{Room, SpaceUse};
 pub use leader::sequencer;
 pub use replica::arrivals::EventArrivals;
 pub use replica::change_log;

@@ -7,8 +7,9 @@ pub(crate) mod wire;
 use crate::rules::budget::ResponseBudget;
 use crate::rules::error::{Error, Result, code};
 use crate::rules::messages::{
-    AlarmRequest, AuthenticateRequest, AuthenticateResponse, Empty, Header, HeaderResponse, Member,
-    MemberListResponse, Request, Response, StatusResponse, alarm_request::Action,
+    AlarmMember, AlarmRequest, AlarmResponse, AlarmType, AuthenticateRequest, AuthenticateResponse, Empty,
+    Header, HeaderResponse, Member, MemberListResponse, Request, Response, StatusResponse,
+    alarm_request::Action,
 };
 use crate::rules::range::Keys;
 use crate::rules::rows::SpaceName;
@@ -19,6 +20,7 @@ use bytes::Bytes;
 use futures_util::FutureExt as _;
 use http::request::Parts;
 use serde_json::json;
+use skein_api::alerts::AlertKind;
 use skein_api::status::FactValue;
 use skein_cell::{Cell, Permit};
 use skein_server::http::body::Body;
@@ -148,6 +150,11 @@ impl Port {
         })
     }
 
+    /// Whether this peer has etcd's NOSPACE alarm. Unlike etcd's, it ends when space is freed.
+    fn is_disk_full(&self) -> bool {
+        self.etcd.cell.alerts().list().iter().any(|alert| alert.kind == AlertKind::DiskFull)
+    }
+
     /// Serves the paths that need no authentication.
     async fn probe(&self, client: &Client, parts: &Parts) -> Result<HttpResponse> {
         let caller = client.unauthenticated(&parts.headers)?;
@@ -155,9 +162,15 @@ impl Port {
         match (parts.method.as_str(), parts.uri.path()) {
             ("GET", "/version") => Ok(respond(json!({"etcdserver": VERSION, "etcdcluster": "3.5.0"}))),
             ("GET", "/livez") => Ok(respond(json!({"health": "true"}))),
-            ("GET", "/health" | "/readyz") => {
+            ("GET", path @ ("/health" | "/readyz")) => {
+                // As in etcd, readiness ignores this alarm, and a liveness probe can exclude it.
+                let mut parameters = parts.uri.query().unwrap_or_default().split('&');
+                let considers_space = path == "/health" && !parameters.any(|it| it == "exclude=NOSPACE");
                 let error = match self.etcd.space(&self.endpoint.space) {
                     _ if caller.view().is_stopping() => Some(Error::STOPPED),
+                    _ if considers_space && self.is_disk_full() => {
+                        Some(Error::new(code::RESOURCE_EXHAUSTED, "ALARM NOSPACE"))
+                    }
                     Ok(space) => space.check_writer(Instant::now() + HEALTH_TIMEOUT).await.err(),
                     Err(error) => Some(error),
                 };
@@ -321,6 +334,14 @@ impl Session {
         }
         header.revision = self.space.revision(self.caller.view().deadline()).await?;
         let (revision, header) = (header.revision as u64, Some(header));
+        let full_member = self.port.is_disk_full().then(|| self.port.etcd.cell.host().0);
+        if let Method::Alarm = method {
+            let is_listed = alarm.action() == Action::Get
+                && matches!(alarm.alarm(), AlarmType::None | AlarmType::Nospace);
+            let no_space = |member_id| AlarmMember { member_id, alarm: AlarmType::Nospace.into() };
+            let alarms = Vec::from_iter(full_member.filter(|_| is_listed).map(no_space));
+            return Ok(self.encoding.encode(&AlarmResponse { header, alarms }));
+        }
         let Method::Status = method else { return Ok(self.encoding.encode(&HeaderResponse { header })) };
         let (layout, tables) = (self.space.layout(), self.port.etcd.cell.monitor().tables().await?);
         let tables = tables.iter().filter(|table| [layout.keys, layout.log].contains(&table.id));
@@ -334,6 +355,7 @@ impl Session {
             raft_index: revision,
             raft_term: RAFT_TERM,
             raft_applied_index: revision,
+            errors: Vec::from_iter(full_member.map(|member| format!("memberID:{member} alarm:NOSPACE "))),
             db_size_in_use: db_size,
         }))
     }

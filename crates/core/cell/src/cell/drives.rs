@@ -8,6 +8,7 @@ use crate::rules::drives::{
 };
 use futures_util::future::BoxFuture;
 use skein_api::alerts::AlertKind;
+use skein_cohort::SpaceUse;
 use skein_model::RaftGroupId;
 use skein_storage::blocking;
 use skein_storage::drives::{Drives, absolute};
@@ -143,7 +144,7 @@ impl PeerState {
                 Err(_) => DriveState::Failed,
                 Ok(_) if entry.draining && id == PRIMARY && replicas == 0 => DriveState::Drained,
                 Ok(_) if entry.draining => DriveState::Draining,
-                Ok(drive) if drive.space.check().is_err() => DriveState::Full,
+                Ok(drive) if drive.space.check(SpaceUse::NewData).is_err() => DriveState::Full,
                 Ok(_) => DriveState::Ready,
             },
             used_bytes: log + rows,

@@ -1,5 +1,6 @@
 //! The free space on the drive. It is measured a few times per second instead of at every write.
 
+use skein_cohort::SpaceUse;
 use skein_model::locked;
 use skein_storage::disk::Disk;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -49,10 +50,15 @@ impl DiskSpace {
         Some(self.free.load(Ordering::Relaxed)).filter(|free| *free != u64::MAX)
     }
 
-    /// Fails if the free space is below the reserve for checkpoints and compaction.
-    pub(crate) fn check(&self) -> Result<(), String> {
+    /// Fails if the free space is below the reserve for checkpoints and compaction. Upkeep may use
+    /// half of the reserve.
+    pub(crate) fn check(&self, space_use: SpaceUse) -> Result<(), String> {
         let free = self.free.load(Ordering::Relaxed);
-        if free < self.reserve {
+        let needed = match space_use {
+            SpaceUse::NewData => self.reserve,
+            SpaceUse::Upkeep => self.reserve / 2,
+        };
+        if free < needed {
             return Err(format!(
                 "only {free} bytes are free on the drive containing {}, and {} are reserved; free some \
                  space or lower --disk-reserve",

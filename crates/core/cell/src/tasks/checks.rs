@@ -14,6 +14,7 @@ use bytes::Bytes;
 use skein_api::alerts::AlertKind;
 use skein_catalog::link::CatalogLink as _;
 use skein_catalog::state::{CatalogState, decide};
+use skein_cohort::SpaceUse;
 use skein_model::{HostId, RaftGroupId};
 use skein_transport::CallError;
 use std::collections::{BTreeMap, BTreeSet};
@@ -344,7 +345,7 @@ impl PeerState {
                 .drive_set
                 .in_use()
                 .iter()
-                .find_map(|it| it.space.full_for().and(it.space.check().err())),
+                .find_map(|it| it.space.full_for().and(it.space.check(SpaceUse::NewData).err())),
             state: state.clone(),
         }
     }

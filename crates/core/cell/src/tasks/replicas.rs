@@ -202,7 +202,7 @@ impl PeerState {
             confirm_reads: options.confirm_reads,
             run: self.random_u64(),
             wall: self.clocks.reader(),
-            room: Arc::new(move || space.check()),
+            room: Arc::new(move |space_use| space.check(space_use)),
             entries_in_flight_max: options.entries_in_flight_max,
             overlap_from: options.overlap_from,
             waiting_max: options.waiting_max,

@@ -39,8 +39,17 @@ const GRACE: Duration = Duration::from_millis(500);
 /// The maximum number of requests dequeued at a time.
 const BATCH_MAX: usize = 4096;
 
-/// Checks whether the disk has space for more data. The error gives the reason.
-pub type Room = Arc<dyn Fn() -> Result<(), String> + Send + Sync>;
+/// What a request needs disk space for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum SpaceUse {
+    /// New data, which must leave the disk reserve alone.
+    NewData,
+    /// Deletions, expiry and the extension of sliding TTLs, which continue on a full disk.
+    Upkeep,
+}
+
+/// Checks whether the disk has space for a request. The error gives the reason.
+pub type Room = Arc<dyn Fn(SpaceUse) -> Result<(), String> + Send + Sync>;
 
 pub(crate) struct Proposer {
     pub(crate) shared: Arc<Shared>,

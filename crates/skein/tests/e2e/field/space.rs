@@ -1,8 +1,10 @@
-//! Tests that deleting rows frees their disk space.
+//! Tests that deleting rows frees their disk space, and of what continues on a full disk.
 
+use crate::support::peers::Peer;
 use crate::support::small_disk::{SmallDisk, disk_use};
+use crate::support::start::free_addr;
 use crate::support::wire::{Reply, ask};
-use crate::support::{Server, run, said, until_history_is_gone};
+use crate::support::{Server, run, said, until_history_is_gone, within};
 use serde_json::{Value, json};
 use skein_testkit::or_skip;
 use std::path::Path;
@@ -195,7 +197,7 @@ fn a_blob_file_that_cannot_be_rewritten_is_reported_until_there_is_room() {
     put_schema(&server, "table t { id: 3; };");
     // Delete only after the flush, so that live and deleted values share one blob file.
     batch_of(6000, &server, 0..500, "update");
-    crate::support::within(|| (disk_use(&disk.path("db/cohorts")) > 2_800_000).then_some(()));
+    within(|| (disk_use(&disk.path("db/cohorts")) > 2_800_000).then_some(()));
     batch(&server, 0..50, "delete");
     // The retention horizon must advance although writes are rejected. There is enough space to
     // compact the trees, but not to copy the blob file.
@@ -203,12 +205,52 @@ fn a_blob_file_that_cannot_be_rewritten_is_reported_until_there_is_room() {
     reports_lack_of_space_until_freed(&server, &disk);
 }
 
+#[test]
+fn a_full_disk_stops_only_new_data() {
+    let Some(disk) = or_skip("mount", SmallDisk::mount()) else { return };
+    let flags = ["--solo", "--init", "--log-segment", "1MiB", "--disk-reserve", "16MiB"];
+    let peer = Peer { host: "", server: Server::start(&flags, &disk.path("db")) };
+    let atlas = json!(vec![peer.get("/atlas").json()[0].clone(); 4]).to_string();
+    assert_eq!(peer.ask("PUT", "/atlas", &[], &atlas).status, 200);
+    within(|| (peer.get("/atlas").text().matches("settled").count() == 4).then_some(()));
+    put_schema(&peer.server, "table t { id: 3; index: n; };");
+    (0..20).for_each(|n| _ = peer.put(&format!("/t/{n}"), r#"{"n":1}"#));
+    assert_eq!(peer.ask("PUT", "/t/session", &[("Expires-In", "3")], r#"{"n":1}"#).status, 200);
+    disk.leave_until_rejected(14 << 20, || peer.ask("PUT", "/t/0", &[], r#"{"n":1}"#).status);
+
+    within(|| (peer.get("/t/session").status == 404).then_some(()));
+    assert_eq!(peer.ask("DELETE", "/t/0", &[], "").status, 200);
+    batch(&peer.server, 1..10, "delete");
+    for target in ["/t", "/t?by=n"] {
+        assert_eq!(peer.get(target).json().as_array().unwrap().len(), 10, "{target}");
+    }
+    assert_eq!(peer.ask("PUT", "/t/0", &[], "1").status, 507);
+}
+
+#[test]
+fn the_etcd_api_has_the_nospace_alarm_while_the_disk_is_full() {
+    let Some(disk) = or_skip("mount", SmallDisk::mount()) else { return };
+    let etcd = free_addr().to_string();
+    let flags =
+        ["--solo", "--init", "--log-segment", "1MiB", "--disk-reserve", "16MiB", "--etcd-addr", &etcd];
+    let _server = Server::start(&flags, &disk.path("db"));
+    let status = |target| ask(&etcd, "GET", target, &[], b"").status;
+    let alarms = || ask(&etcd, "POST", "/v3/maintenance/alarm", &[], b"{}").json()["alarms"].clone();
+    within(|| (status("/health") == 200).then_some(()));
+    assert_eq!(alarms(), Value::Null);
+
+    disk.leave(8 << 20);
+    within(|| (alarms()[0]["alarm"] == "NOSPACE").then_some(()));
+    assert_eq!(["/health", "/health?exclude=NOSPACE", "/readyz"].map(status), [503, 200, 200]);
+    disk.free();
+    within(|| (status("/health") == 200).then_some(()));
+    assert_eq!(alarms(), Value::Null);
+}
+
 fn reports_lack_of_space_until_freed(server: &Server, disk: &SmallDisk) {
     server.raises("disk-full");
     put_schema(server, "table t { id: 3; retain: 1s; };");
-    crate::support::within(|| {
-        (reclaim(server, "POST").status < 500 && server.has_alert("no-room-to-reclaim")).then_some(())
-    });
+    within(|| (reclaim(server, "POST").status < 500 && server.has_alert("no-room-to-reclaim")).then_some(()));
     server.raises("no-room-to-reclaim");
     disk.free();
     server.clears("disk-full");

@@ -69,7 +69,7 @@ impl From<RequestError> for CohortResponse {
 
 /// Always reports free space. Only the log itself can detect a full disk.
 pub fn room() -> Room {
-    Arc::new(|| Ok(()))
+    Arc::new(|_| Ok(()))
 }
 
 /// Connects the cohorts to the transport, in both directions.

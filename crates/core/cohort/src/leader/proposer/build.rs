@@ -264,7 +264,9 @@ impl Proposer {
         if request.may_use_reserve() {
             return self.log.hold(bytes as u64).map_err(RequestError::from);
         }
-        (self.room)().map_err(|detail| RequestError::Full { detail })?;
+        if let Some(space_use) = request.space_use() {
+            (self.room)(space_use).map_err(|detail| RequestError::Full { detail })?;
+        }
         if let Some(detail) = self.shared.store_full() {
             probe::reached(Probe::StoreFull);
             return Err(RequestError::Full { detail });

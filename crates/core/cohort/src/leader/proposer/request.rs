@@ -1,5 +1,6 @@
 //! Requests handled by the proposer.
 
+use super::SpaceUse;
 use crate::leader::lock_queue;
 use crate::leader::sequencer::{Observed, OwnershipCommand, Sequencer};
 use crate::replica::shared::Reply;
@@ -225,6 +226,18 @@ impl Request {
         self.unlocks()
             || matches!(self.command, Command::Raise(Rise { may_use_reserve: true, .. }))
             || self.transaction().is_some_and(|tx| tx.ops.last().is_some_and(|op| op.table == MARKERS))
+    }
+
+    /// What the request needs disk space for. `None` for the clock ceiling and the horizons: time
+    /// advances while the log and the store accept entries, or expired rows would stay visible.
+    pub(super) fn space_use(&self) -> Option<SpaceUse> {
+        let adds_nothing = |op: &RowOp| matches!(op.op, WriteOp::Delete | WriteOp::Hold);
+        let is_upkeep = match &self.command {
+            Command::Raise(_) => return None,
+            Command::ExtendTtl { .. } => true,
+            _ => self.transaction().is_some_and(|tx| tx.ops.iter().all(adds_nothing)),
+        };
+        Some(if is_upkeep { SpaceUse::Upkeep } else { SpaceUse::NewData })
     }
 
     /// Whether the request ends or decides a transaction that may have locked rows.

@@ -223,7 +223,7 @@ impl Machine {
             confirm_reads: false,
             run: RUNS.fetch_add(1, Ordering::Relaxed),
             wall: Arc::new(move || wall.load(Ordering::SeqCst)),
-            room: Arc::new(move || match no_room.load(Ordering::SeqCst) {
+            room: Arc::new(move |_| match no_room.load(Ordering::SeqCst) {
                 true => Err("the test says so".to_owned()),
                 false => Ok(()),
             }),

@@ -102,7 +102,7 @@ fn a_drive_that_fills_up_and_empties_again_and_again_costs_nothing_but_refusals(
 }
 
 #[test]
-fn a_cohort_told_that_there_is_no_room_writes_nothing_and_reads_on() {
+fn a_cohort_told_that_there_is_no_room_stores_no_data_and_reads_on() {
     let machine = Machine::new();
     let journal = Journal::default();
     on_runtime(async {
@@ -116,11 +116,13 @@ fn a_cohort_told_that_there_is_no_room_writes_nothing_and_reads_on() {
         assert!(is_full(&journal.write(&cohort, put(2, "k", "during"), soon()).await));
         // Even a status request needs a write if the transaction is undecided.
         assert!(is_full(&journal.status(&cohort, id(2), soon()).await));
-        // The ceiling can no longer be raised, no matter how much time passes.
+        assert_eq!(last_index(), before);
+        // Time does not stop, so an entry raises the ceiling.
         machine.advance(crate::faults::machine::HOUR);
         let read = journal.read(&cohort, "k", None, soon()).await.unwrap();
         assert_eq!(read.value, Some(json("before")));
-        assert_eq!(last_index(), before);
+        assert!(before < last_index());
+        let before = last_index();
         machine.no_room.store(false, Ordering::SeqCst);
         journal.write(&cohort, put(2, "k", "during"), soon()).await.unwrap();
         assert!(before < last_index());

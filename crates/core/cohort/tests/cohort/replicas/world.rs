@@ -170,7 +170,7 @@ impl World {
             confirm_reads: false,
             run: self.runs.fetch_add(1, Ordering::SeqCst),
             wall: Arc::new(wall),
-            room: Arc::new(|| Ok(())),
+            room: Arc::new(|_| Ok(())),
             entries_in_flight_max: 3,
             overlap_from: 0,
             waiting_max: 1000,

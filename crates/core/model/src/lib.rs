@@ -44,6 +44,7 @@ pub mod schema;
 pub mod splitmix;
 pub mod system_tables;
 pub mod table_events;
+pub mod timers;
 pub mod ttl;
 pub mod tx;
 pub mod version;

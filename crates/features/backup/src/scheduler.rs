@@ -15,6 +15,7 @@ use skein_catalog::backups::{BackupChange, BackupSchedule, ExpectedTarget};
 use skein_cell::{Cell, JobReport, JobResult, Next, codec, step_deadline};
 use skein_cohort::RequestError;
 use skein_model::system_tables::BACKUPS;
+use skein_model::timers::scaled;
 use skein_model::{Backoff, TxClock, WriteOp, locked};
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -230,7 +231,7 @@ impl Scheduler<'_> {
                     known = Some(damaged);
                 }
             }
-            sleep(INSPECT_EVERY).await;
+            sleep(scaled(INSPECT_EVERY)).await;
         }
     }
 
@@ -274,7 +275,8 @@ impl Scheduler<'_> {
         let mut state = ArchiveState::default();
         loop {
             let start = Instant::now();
-            let pause = if self.archive_if_ready(&mut state).await { ARCHIVE_EVERY } else { READY_POLL };
+            let pause =
+                if self.archive_if_ready(&mut state).await { scaled(ARCHIVE_EVERY) } else { READY_POLL };
             if timeout_at(start + pause, last.requested.wait()).await.is_ok() {
                 break;
             }

@@ -153,7 +153,7 @@ fn an_upload_waits_out_a_full_disk() {
 
 /// Set `SKEIN_TEST_SECONDS=3600` to run this test for an hour.
 #[test]
-#[ignore = "takes ten seconds or more; .ci/run includes it"]
+#[ignore = "uses much CPU time; .ci/long includes it"]
 fn random_uploads_appends_overwrites_and_restarts_leave_whole_values_and_no_waste() {
     let ground = Ground::new();
     let dir = path(&ground, "data");
@@ -196,7 +196,7 @@ fn random_uploads_appends_overwrites_and_restarts_leave_whole_values_and_no_wast
         (film.len() / 2..film.len() * 3 / 2).contains(&bytes)
     };
     // After the restart, the leader keeps all history for scans that may still resume.
-    std::thread::sleep(skein_cohort::KEPT_FOR);
+    std::thread::sleep(skein_cohort::KEPT_FOR / skein_model::timers::FACTOR);
     within(|| is_tidy().then_some(()));
     has(&peer, ROW, &[], &film);
 }
@@ -250,7 +250,7 @@ fn the_parts_of_expired_rows_and_of_abandoned_uploads_are_deleted() {
 }
 
 #[test]
-#[ignore = "takes ten seconds or more; .ci/run includes it"]
+#[ignore = "uses much CPU time; .ci/long includes it"]
 fn backups_have_each_part_once_and_every_way_back_brings_the_film() {
     let ground = Ground::new();
     let (peer, target) = (with_films(&path(&ground, "data"), &[]), path(&ground, "backups"));

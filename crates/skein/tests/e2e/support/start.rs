@@ -86,6 +86,7 @@ impl Starting {
             .env("SKEIN_MEMORY", "128MiB")
             .env("SKEIN_DISK_RESERVE", "1MiB")
             .env("SKEIN_REQUEST_TIMEOUT", "10s")
+            .env(skein_model::timers::VARIABLE, "1")
             .arg("--ready-file")
             .arg(scratch.path().join("ready"))
             .args(flags)

@@ -108,7 +108,7 @@ impl CohortRows {
     ) -> Result<Chunk, RequestError> {
         let spec = ScanSpec { slice: place.slice, ..self.spec.clone() };
         let kept = *self.kept();
-        let recently = kept.is_some_and(|at| at.elapsed() < KEEP_EVERY);
+        let recently = kept.is_some_and(|at| at.elapsed() < skein_model::timers::scaled(KEEP_EVERY));
         if recently && let Some(chunk) = self.here(place, &spec, &from, budget).await? {
             return Ok(chunk);
         }

@@ -163,7 +163,7 @@ impl Default for Config {
             share_http_addr: None,
             share_admin_addr: None,
             request_timeout: Span(Duration::from_secs(5)),
-            confirm_reads: false,
+            confirm_reads: true,
             lead_last: false,
             name: None,
             backup_to: None,

@@ -193,8 +193,8 @@ pub struct Settings {
     /// How long a request waits for a quorum before it fails with 504; at most 10m [default: 5s]
     #[arg(long, value_name = "DURATION", env = "SKEIN_REQUEST_TIMEOUT")]
     pub request_timeout: Option<Span>,
-    /// Confirm leadership with a majority on each read. Needed on virtual machines that may be
-    /// paused and resumed; costs one round trip between peers
+    /// Confirm leadership with a majority on each read. With =false, leaders save that round trip
+    /// by using leases, and a paused virtual machine can serve stale reads [default: true]
     #[arg(long, value_name = "BOOL", env = "SKEIN_CONFIRM_READS", value_parser = clap::builder::FalseyValueParser::new(),
         num_args = 0..=1, require_equals = true, default_missing_value = "true", hide_possible_values = true)]
     pub confirm_reads: Option<bool>,

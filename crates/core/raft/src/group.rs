@@ -100,6 +100,8 @@ struct Inner<M: Machine> {
     engine: Arc<Engine>,
     role: watch::Receiver<Role>,
     suspended: lease::Suspended,
+    /// See [`GroupOptions::confirm_reads`].
+    confirm_reads: bool,
     barriers: barriers::Barriers,
     retention: Arc<Retention>,
     outbound: Outbound<M>,
@@ -207,7 +209,8 @@ impl<M: Machine> Group<M> {
             machine,
             role: engine.role(),
             engine,
-            suspended: lease::Suspended::new(options.suspend_clock, options.confirm_reads),
+            suspended: lease::Suspended::new(options.suspend_clock),
+            confirm_reads: options.confirm_reads,
             barriers: barriers::Barriers::default(),
             retention,
             outbound,

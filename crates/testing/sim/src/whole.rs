@@ -155,6 +155,8 @@ pub(super) fn options(place: &Place, cell: CellId) -> Result<(CellOptions, Log),
             Ok(log)
         }),
         seed: Some(place.seed),
+        // Half of the processes use leases.
+        confirm_reads: place.seed.is_multiple_of(2),
         wall: Arc::new(move || clock.read()),
         ..CellOptions::new(PathBuf::from(super::drives::DATA_DIRECTORY), machine.host, cell)
     };

@@ -252,7 +252,7 @@ impl Inner {
         if self.group().lease_valid(role.term) {
             return Ok(());
         }
-        match timeout_at(deadline, self.group().read_barrier()).await {
+        match timeout_at(deadline, self.group().shared_read_barrier()).await {
             Ok(Ok(())) => Ok(()),
             Ok(Err(GroupError::NotLeader { leader })) => {
                 Err(CatalogReply::Elsewhere { leader: leader.map(|leader| leader.host) })

@@ -4,6 +4,7 @@ use skein_catalog::OpenCatalogError;
 use skein_catalog::file::FileError;
 use skein_cohort::RequestError;
 use skein_model::memory::MemoryBudget;
+use skein_model::timers::scaled;
 use skein_model::{CellId, CellVersion, HostId, StoreId};
 use skein_raft::{CopyRate, Failure, GroupError, SuspendClock, Timing};
 use skein_storage::disk::{Disk, HeldDir};
@@ -132,8 +133,8 @@ pub struct CellOptions {
     pub timing: Timing,
     /// Returns how long the machine has been suspended. `None` if it cannot be suspended.
     pub suspend_clock: Option<SuspendClock>,
-    /// Whether each read of the current state must be confirmed by a majority. Enable this on
-    /// machines that can be paused without detecting the pause.
+    /// Whether each read of the current state must be confirmed by a majority. Leases are safe
+    /// only on machines that are never paused without detecting the pause.
     pub confirm_reads: bool,
     /// Whether this peer leads only the cohorts that no other peer can lead.
     pub lead_last: bool,
@@ -204,9 +205,9 @@ impl CellOptions {
             copy_rate: CopyRate::default(),
             change_logs_bytes_max: 64 << 20,
             horizon_interval: Duration::from_secs(1),
-            scans_kept_for: skein_cohort::KEPT_FOR,
+            scans_kept_for: scaled(skein_cohort::KEPT_FOR),
             dropped_kept_for: Duration::from_secs(86_400),
-            reclaim_pause: Duration::from_secs(30),
+            reclaim_pause: scaled(Duration::from_secs(30)),
             reclaim_bytes_min: 16 << 20,
             network: Arc::new(Tcp),
             tls: None,
@@ -216,7 +217,7 @@ impl CellOptions {
             seed: None,
             timing: Timing::default(),
             suspend_clock: None,
-            confirm_reads: false,
+            confirm_reads: true,
             lead_last: false,
             wall: Arc::new(wall_clock),
             clock_settles_after: Duration::from_secs(3600),

@@ -25,23 +25,18 @@ const SUSPENDED_MIN: Duration = Duration::from_millis(20);
 /// suspension.
 pub(super) struct Suspended {
     clock: Option<SuspendClock>,
-    /// Whether the machine can be suspended without detection.
-    unnoticed: bool,
     /// The total suspended time at the last check, and when a suspension was last noticed.
     seen: Mutex<(Duration, Option<Instant>)>,
 }
 
 impl Suspended {
-    pub(super) fn new(clock: Option<SuspendClock>, unnoticed: bool) -> Suspended {
+    pub(super) fn new(clock: Option<SuspendClock>) -> Suspended {
         let now = clock.as_ref().map_or(Duration::ZERO, |clock| clock());
-        Suspended { clock, unnoticed, seen: Mutex::new((now, None)) }
+        Suspended { clock, seen: Mutex::new((now, None)) }
     }
 
     /// Whether the machine has been awake since `moment`.
     fn awake_since(&self, moment: Instant) -> bool {
-        if self.unnoticed {
-            return false;
-        }
         let Some(clock) = &self.clock else { return true };
         let total = clock();
         let mut seen = locked(&self.seen);
@@ -72,11 +67,10 @@ impl<M: Machine> Group<M> {
     /// Whether leases are in use; see
     /// [`GroupOptions::confirm_reads`](super::GroupOptions::confirm_reads).
     pub fn has_leases(&self) -> bool {
-        !self.inner.suspended.unnoticed
+        !self.inner.confirm_reads
     }
 
-    /// Whether the machine has certainly been awake since `moment`, so that its clocks show the
-    /// real elapsed time.
+    /// Whether the kernel has reported no suspension of the machine since `moment`.
     pub fn awake_since(&self, moment: Instant) -> bool {
         self.inner.suspended.awake_since(moment)
     }
@@ -95,7 +89,7 @@ impl<M: Machine> Group<M> {
         match inner.engine.look(|core| core.lease(term, Instant::now())) {
             // This replica is the only voter, so a suspension does not matter.
             Some(None) => true,
-            Some(Some(since)) => inner.suspended.awake_since(since),
+            Some(Some(since)) => self.has_leases() && inner.suspended.awake_since(since),
             None => false,
         }
     }

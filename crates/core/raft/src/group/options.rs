@@ -38,8 +38,8 @@ pub struct GroupOptions {
     pub throttle: Option<Arc<dyn Throttle>>,
     /// Reports how long the machine has been suspended; `None` if the machine cannot be suspended.
     pub suspend_clock: Option<SuspendClock>,
-    /// Whether the machine may have been paused without any clock noticing. If set, elapsed time is
-    /// not trusted, and each read is confirmed with a quorum.
+    /// Whether each read of the present is confirmed with a quorum (ReadIndex). Otherwise the
+    /// leader relies on its lease, which is wrong after a pause that no clock has noticed.
     pub confirm_reads: bool,
     /// Called once when the replica stops permanently, including when it is closed.
     pub on_failure: OnFailure,

@@ -44,11 +44,7 @@ pub struct Cell {
 impl Cell {
     /// Starts a cell with `cohorts` cohorts, and waits until each has its preferred leader.
     pub fn start(cohorts: usize) -> Cell {
-        Cell::start_with(cohorts, &[])
-    }
-
-    fn start_with(cohorts: usize, more: &[&str]) -> Cell {
-        Cell::start_in(Ground::new(), cohorts, more)
+        Cell::start_in(Ground::new(), cohorts, &[])
     }
 
     fn start_in(ground: Ground, cohorts: usize, more: &[&str]) -> Cell {
@@ -380,7 +376,7 @@ fn a_peer_without_room_for_the_rows_that_it_is_to_get_says_so() {
 
 #[test]
 fn a_machine_that_was_paused_without_noticing_answers_no_read_with_what_was_true_before() {
-    let cell = Cell::start_with(1, &["--confirm-reads"]);
+    let cell = Cell::start(1);
     let (leader, other) = cell.leader();
     leader.put("/table/0x1?key=a", "1");
     let mut reads: Vec<Connection> = (0..60).map(|_| Connection::open(&leader.server.http)).collect();

@@ -2,15 +2,20 @@
 # shellcheck shell=bash
 
 export CARGO_TERM_COLOR=${CARGO_TERM_COLOR:-never}
-# Half as many as in .cargo/config.toml, because CI also runs the heavy tests and background jobs.
-export RUST_TEST_THREADS=${RUST_TEST_THREADS:-4}
+# Fewer than in .cargo/config.toml, because CI also runs the slow tests and background jobs.
+export RUST_TEST_THREADS=${RUST_TEST_THREADS:-6}
 # Incremental compilation makes a first build slower, and changing the setting rebuilds every crate.
 compgen -G "${CARGO_TARGET_DIR:-target}/debug/incremental/*" >/dev/null || export CARGO_INCREMENTAL=${CARGO_INCREMENTAL:-0}
 
 target=$(realpath -m "${CARGO_TARGET_DIR:-target}")
 logs=$(mktemp -d)
 declare -A running=()
-trap 'for pid in "${running[@]}"; do kill -- "-$pid" 2>/dev/null || true; done; rm -r "$logs"' EXIT
+clean_up() {
+  local pid
+  for pid in "${running[@]}"; do kill -- "-$pid" 2>/dev/null || true; done
+  rm -r "$logs"
+}
+trap clean_up EXIT
 
 step() {
   echo
@@ -19,6 +24,11 @@ step() {
 
 # Runs a command, and keeps its output for the report of skips.
 logged() { "$@" 2>&1 | tee -a "$logs/output"; }
+
+# ignored_tests REASON: the names of the Rust tests whose #[ignore] reason matches.
+ignored_tests() {
+  git grep --untracked -h -A2 "#\[ignore = \".*$1" -- '*.rs' | sed -En 's/^ *(async )?fn ([a-z0-9_]+).*/\2/p'
+}
 
 # from_conda NAME PACKAGE...: installs programs below the target directory.
 from_conda() {

@@ -59,6 +59,7 @@ struct TopologyBody {
     cohorts: Vec<Cohort>,
     peers: Vec<Reach>,
     /// The table IDs, keyed by name.
+    #[serde(default)]
     tables: BTreeMap<String, TableId>,
 }
 

@@ -268,12 +268,3 @@ fn the_peer_name_is_validated_and_defaults_to_the_hostname_in_the_ticket() {
     assert_eq!(name("name = 'db1'").as_deref(), Some("db1"));
     assert!(message(file("name = '0x2'").unwrap().check(MACHINE)).contains("invalid peer name"));
 }
-
-#[test]
-fn the_former_names_of_the_advertised_addresses_are_accepted() {
-    for port in ["http", "admin", "peer"] {
-        let config = |prefix: &str| file(&format!("{prefix}_{port}_addr = 'db1:1'")).unwrap();
-        assert_eq!(config("share"), config("advertise"));
-        assert_ne!(config("share"), Config::default());
-    }
-}

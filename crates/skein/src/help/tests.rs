@@ -1,10 +1,8 @@
 //! Checks the conventions in `docs/COMMAND-LINE.md` for every command.
 
 use super::{COLUMNS_MAX, COMMAND_HEADINGS, FLAG_HEADINGS, command};
-use crate::args::{Cli, modern_spelling};
-use clap::{Command, Parser as _};
+use clap::Command;
 use skein_cli::args::parse_time;
-use std::ffi::OsString;
 use std::time::UNIX_EPOCH;
 
 /// The height of one screen.

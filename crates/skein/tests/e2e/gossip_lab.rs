@@ -167,7 +167,7 @@ fn browser(folder: &Path) -> Result<PathBuf, String> {
 }
 
 #[test]
-#[ignore = "takes ten seconds or more; .ci/run includes it"]
+#[ignore = "uses much CPU time; .ci/long includes it"]
 fn the_page_works_in_a_real_browser() {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/lab");
     let Some(browser) = or_skip("browser", browser(&folder)) else { return };

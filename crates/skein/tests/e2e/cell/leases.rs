@@ -27,7 +27,7 @@ fn ttl(lease: u64) -> u64 {
 }
 
 #[test]
-#[ignore = "takes half a minute"]
+#[ignore = "uses much CPU time; .ci/long includes it"]
 fn no_lease_has_two_holders_and_none_ends_late() {
     let ground = Ground::new();
     let mut peers = Vec::from(ground.cell_of_three(&[]));

@@ -11,7 +11,7 @@ const MIB: u64 = 1 << 20;
 const PROGRAM_BYTES: u64 = 32 * MIB;
 
 #[test]
-#[ignore = "takes ten seconds or more; .ci/run includes it"]
+#[ignore = "uses much CPU time; .ci/long includes it"]
 fn imports_index_builds_uploads_and_backups_stay_within_the_budget() {
     let ground = Ground::new();
     let [dir, file, scheduled, manual] = ["db", "rows.jsonl", "a", "b"].map(|name| path(&ground, name));
@@ -60,7 +60,7 @@ fn imports_index_builds_uploads_and_backups_stay_within_the_budget() {
 }
 
 #[test]
-#[ignore = "takes ten seconds or more; .ci/run includes it"]
+#[ignore = "uses much CPU time; .ci/long includes it"]
 fn the_largest_unchunked_values_stay_within_the_budget_and_survive_a_chain_of_backups() {
     let ground = Ground::new();
     let [dir, target] = ["db", "backups"].map(|name| path(&ground, name));

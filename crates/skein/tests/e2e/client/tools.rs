@@ -2,7 +2,7 @@
 //! whose leaders die and whose rows move.
 
 use crate::support::peers::{FIRST, Ground, Peer, SECOND, THIRD, settled, wait_for_atlas};
-use crate::support::{run, said, skein, within};
+use crate::support::{said, skein, within};
 use std::process::Stdio;
 
 /// Starts three peers, with four cohorts replicated on every peer.

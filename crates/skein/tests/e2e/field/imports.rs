@@ -33,7 +33,8 @@ impl Place {
     }
 
     fn start(&self) -> Server {
-        Server::start(&["--solo", "--init", "--http-addr", &self.addr], &self.dir())
+        let admin = self.addr.replace(":7070", ":0");
+        Server::start(&["--solo", "--init", "--http-addr", &self.addr, "--admin-addr", &admin], &self.dir())
     }
 
     fn import(&self) -> std::process::Command {
@@ -276,7 +277,7 @@ fn rows_that_were_written_without_a_note_and_deleted_are_not_taken_for_imported(
 }
 
 #[test]
-#[ignore = "takes ten seconds or more; .ci/run includes it"]
+#[ignore = "uses much CPU time; .ci/long includes it"]
 fn a_corrected_file_is_imported_at_the_second_try() {
     let place = Place::new();
     let server = place.start();

@@ -135,7 +135,7 @@ impl Cell {
         self.peers[peer] = Some(server);
     }
 
-    /// Makes the binary under test act as the next release, unless it is already newer than `binary`.
+    /// Makes the test build act as the next release, unless it is already newer than `binary`.
     fn upgraded_environment(&self) -> Option<(&str, &str)> {
         (self.upgrade_to == next::VERSION).then_some((next::VARIABLE, "1"))
     }
@@ -282,7 +282,7 @@ fn torture(cohorts: usize, default_seed: u64, binary: &str, rounds: &[Round]) {
 }
 
 #[test]
-#[ignore = "takes ten seconds or more; .ci/run includes it"]
+#[ignore = "uses much CPU time; .ci/long includes it"]
 fn a_cell_of_three_goes_on_and_loses_nothing_whichever_peer_falls_out() {
     torture(1, 20_261_123, UNDER_TEST, &random_rounds());
 }

@@ -324,7 +324,7 @@ fn damaged_detail(status: u16, text: &str, what: &str) -> String {
 }
 
 #[test]
-#[ignore = "takes ten seconds or more; .ci/run includes it"]
+#[ignore = "uses much CPU time; .ci/long includes it"]
 fn damage_anywhere_is_told_or_harmless_and_never_a_wrong_response() {
     let asked = number_from_environment("SKEIN_FLIPS");
     let mut rng = Rng::of_run(4);

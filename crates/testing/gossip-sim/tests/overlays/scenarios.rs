@@ -46,7 +46,7 @@ fn an_origin_never_seen_before_reaches_all_without_a_flood() {
 }
 
 #[test]
-#[ignore = "takes ten seconds or more; .ci/run includes it"]
+#[ignore = "uses much CPU time; .ci/long includes it"]
 fn mass_deaths_lose_no_broadcast_among_the_survivors() {
     holds("kill-80");
     holds("kill-95");

@@ -20,7 +20,7 @@ fn traces(what: &str, first: u64, seeds: u64) -> Vec<String> {
 }
 
 #[test]
-#[ignore = "takes ten seconds or more; .ci/run includes it"]
+#[ignore = "uses much CPU time; .ci/long includes it"]
 #[cfg(target_os = "linux")]
 fn a_seed_tells_the_same_story_in_another_process_alone_or_among_others() {
     for what in ["cell", "cohorts"] {

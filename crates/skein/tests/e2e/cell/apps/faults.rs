@@ -27,7 +27,7 @@ fn insist(addrs: &RwLock<Vec<String>>, target: &str, id: u64, data: &str) -> Rep
 }
 
 #[test]
-#[ignore = "takes half a minute"]
+#[ignore = "uses much CPU time; .ci/long includes it"]
 fn each_event_counts_once_while_workers_leaders_and_all_peers_are_killed() {
     let events = std::env::var("SKEIN_TEST_EVENTS").map_or(EVENTS, |it| it.parse().unwrap());
     let ground = Ground::new();

@@ -36,7 +36,7 @@ fn waiting_events_run_as_soon_as_their_app_gets_code() {
 
 /// `SKEIN_TEST_EVENTS` sets the number of events.
 #[test]
-#[ignore = "takes ten seconds or more; .ci/run includes it"]
+#[ignore = "uses much CPU time; .ci/long includes it"]
 fn events_for_tomorrow_delay_neither_a_new_leader_nor_a_start() {
     let ground = Ground::new();
     let mut peers = Vec::from(ground.cell_of_three(&[]));

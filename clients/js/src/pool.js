@@ -17,6 +17,8 @@ const REST_MAX = 10_000;
 const PATH_BYTES_MAX = 65_534;
 /** Longest line of a scan or watch: the largest value in base64, and its key. */
 const LINE_BYTES_MAX = 32 << 20;
+/** A stream that proves its end with a blank line, since a proxy can hide a broken connection. */
+export const TERMINATED_LINES = "application/x-ndjson; end=blank-line";
 /** Longer values are read only by `download`. */
 const VALUE_BYTES_MAX = 16 << 20;
 const TOO_LARGE = JSON.stringify({
@@ -131,10 +133,16 @@ export class Pool {
       /** The beginning of the next line. @type {Uint8Array[]} */
       let rest = [];
       let bytes = 0;
+      let awaitsEnd = head.header("content-type") === TERMINATED_LINES;
       for (let chunk; (chunk = await attempt.within(millis, head.read)); ) {
         const end = chunk.lastIndexOf(10);
         if (end >= 0) {
-          yield textOf(concat([...rest, chunk.subarray(0, end)])).split("\n");
+          const lines = textOf(concat([...rest, chunk.subarray(0, end)])).split("\n");
+          if (awaitsEnd && lines.at(-1) === "") {
+            lines.pop();
+            awaitsEnd = false;
+          }
+          yield lines;
           [rest, bytes] = [[], 0];
         }
         rest.push(chunk.subarray(end + 1));
@@ -142,6 +150,7 @@ export class Pool {
         if (bytes > LINE_BYTES_MAX) throw new Fault(`${address} sent an oversized row`, true);
       }
       if (bytes > 0) throw new Fault(`${address} ended its response within a row`, true);
+      if (awaitsEnd) throw new Fault(`${address} ended its response before the last row`, true);
       return head.header("link");
     } finally {
       attempt.end();

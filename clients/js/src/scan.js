@@ -5,6 +5,7 @@ import { Fault } from "./response.js";
 import { Invalid, Unavailable, describe } from "./errors.js";
 import { bounds, compare, keyBytes, query } from "./keys.js";
 import { decodeRow } from "./model.js";
+import { TERMINATED_LINES } from "./pool.js";
 import { settledTime } from "./reads.js";
 import { positive } from "./router.js";
 import { microsOf, parseRow, whole } from "./values.js";
@@ -148,7 +149,7 @@ export class Scan {
     const { slices = 1, timeout = router.timeout, keysOnly } = this.#options;
     // A peer may have to examine many rows to find one of the slice.
     const silence = Math.max(router.attemptTimeout, timeout / 2);
-    const headers = { accept: "application/x-ndjson" };
+    const headers = { accept: TERMINATED_LINES };
     let left = this.#options.limit ?? Infinity;
     /** The last row that was passed on. @type {{key: Key, time: number} | undefined} */
     let last;

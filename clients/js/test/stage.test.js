@@ -108,6 +108,15 @@ test("a scan resumes after its last whole row", async (t) => {
   assert.deepEqual(asked.map(String), [",,9", "b,8,9", "b,5,9", "c,1,9"]);
 });
 
+test("a scan that ends without its blank line is resumed", async (t) => {
+  const headers = { "content-type": "application/x-ndjson; end=blank-line" };
+  const bodies = [lines(["a", 1]), `${lines(["a", 1], ["b", 1])}\n`];
+  const peer = await stage(t, () => ({ status: 200, headers, body: bodies.shift() }));
+  const rows = await (await connect(peer.address)).table("t").scan({ at: 9 }).toArray();
+  assert.deepEqual(rows.map(({ key }) => key), ["a", "b"]);
+  assert.equal(peer.asked[0].headers.accept, headers["content-type"]);
+});
+
 test("a reverse scan resumes below its last row, and follows links to its limit", async (t) => {
   const answers = [
     { body: lines(["d", 1]), broken: true },

@@ -34,6 +34,8 @@ SLICES_MAX = 1024
 STREAMS_MAX = 16
 LINE_BYTES_MAX = 32 << 20
 WATCH_SILENCE_SECONDS = 15.0
+# A stream that proves its end with a blank line, since a proxy can hide a broken connection.
+TERMINATED_LINES = "application/x-ndjson; end=blank-line"
 
 
 @dataclass(frozen=True)
@@ -132,11 +134,12 @@ class Lines:
         self._process = peers.name
         self._reader: Reader | None = reader
         self._begun = False
+        self._awaits_end = False
         self._partial = bytearray()
 
     @staticmethod
     def open(peers: Peers, address: str, path: str, until: float) -> Steps[Lines]:
-        call = Call("GET", path, "accept: application/x-ndjson\r\n")
+        call = Call("GET", path, f"accept: {TERMINATED_LINES}\r\n")
         return Lines(peers, address, (yield from peers.start(address, call, until)))
 
     def close(self) -> None:
@@ -171,17 +174,24 @@ class Lines:
                     raise response.error()
                 raise Fault(f"{self.address}: {response.refusal()}", True)
             self._begun = True
+            self._awaits_end = head.headers.get("content-type") == TERMINATED_LINES
             self.table_id = head.headers.get("table-id")
         while data := (yield from reader.some(monotonic() + silence)):
             if end := data.rfind(b"\n") + 1:
                 lines = b"".join((self._partial, memoryview(data)[:end]))
                 self._partial = bytearray(data[end:])
-                return lines
+                if self._awaits_end and lines[-2:] in (b"\n", b"\n\n"):
+                    lines, self._awaits_end = lines[:-1], False
+                if lines:
+                    return lines
+                continue
             self._partial += data
             if LINE_BYTES_MAX < len(self._partial):
                 raise ConnectionError("a row exceeds the size limit")
         if self._partial:
             raise ConnectionError("the response ended in the middle of a row")
+        if self._awaits_end:
+            raise ConnectionError("the response ended before its last row")
         return b""
 
 

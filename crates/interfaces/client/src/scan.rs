@@ -36,6 +36,9 @@ const SLICES_MAX: u32 = 1024;
 /// The maximum length of a response line, in bytes: enough for the largest value in base64, plus
 /// its key.
 const LINE_BYTES_MAX: usize = 32 << 20;
+/// The media type of a stream that proves its end with a blank line. A proxy can turn a broken
+/// connection into a complete response.
+const TERMINATED_LINES: &str = "application/x-ndjson; end=blank-line";
 /// The approximate size of each batch of rows delivered to the consumer, in bytes.
 const CHUNK_BYTES: usize = 64 << 10;
 /// The maximum number of bytes read from the response to a rejected scan.
@@ -337,7 +340,7 @@ impl SliceTask {
     }
 
     async fn attempt(&mut self, address: &str, id: &str, deadline: &mut Instant) -> Ended {
-        let call = Call::new(Method::GET, self.target()).header("accept", "application/x-ndjson");
+        let call = Call::new(Method::GET, self.target()).header("accept", TERMINATED_LINES);
         let until = (*deadline).min(Instant::now() + self.silence());
         let response = match self.inner.pool.start(address, &call, id, until).await {
             Ok((_, response)) => response,
@@ -362,7 +365,8 @@ impl SliceTask {
                 body,
             });
         }
-        self.take(address, body, deadline).await
+        let awaits_end = head.headers.get("content-type").is_some_and(|it| it == TERMINATED_LINES);
+        self.take(address, body, awaits_end, deadline).await
     }
 
     /// The idle timeout for a response. A peer may need to examine many rows before it finds one in
@@ -396,7 +400,13 @@ impl SliceTask {
     }
 
     /// Reads rows from a response and delivers them to the consumer.
-    async fn take(&mut self, address: &str, mut body: Incoming, deadline: &mut Instant) -> Ended {
+    async fn take(
+        &mut self,
+        address: &str,
+        mut body: Incoming,
+        mut awaits_end: bool,
+        deadline: &mut Instant,
+    ) -> Ended {
         let mut buffer = BytesMut::new();
         // The number of buffered bytes already searched for a line break.
         let mut searched = 0;
@@ -421,6 +431,10 @@ impl SliceTask {
                 let line = buffer.split_to(searched + end).freeze();
                 buffer.advance(1);
                 searched = 0;
+                if awaits_end && line.is_empty() {
+                    awaits_end = false;
+                    continue;
+                }
                 match parse(&line, self.options.pick) {
                     Ok(row) if self.is_next(&row) => {
                         bytes += line.len();
@@ -444,7 +458,9 @@ impl SliceTask {
             if !rows.is_empty() && self.sender.send(Chunk::Rows(rows)).await.is_err() {
                 return Ended::Deaf;
             }
-            if ended {
+            if ended && awaits_end {
+                return Ended::Broken(format!("the response from {address} ended before its last row"));
+            } else if ended {
                 return Ended::Whole;
             }
             // Restart the timeout here, so that it excludes time spent waiting for a slow consumer.

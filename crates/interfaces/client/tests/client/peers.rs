@@ -583,10 +583,14 @@ async fn a_scan_goes_on_after_a_broken_connection_without_repeating_or_skipping_
         let from = asked.target.split("&key=").nth(1).unwrap().split('&').next().unwrap().to_owned();
         let line = |n| format!("{{\"key\":\"{}\",\"time\":{n},\"value\":{n}}}\n", key(n));
         let body: String = (0..ROWS).filter(|n| from <= key(*n)).map(line).collect();
-        // Drop the connection in the middle of a row, seven times.
+        let terminated =
+            |body: &str| Reply::ok(body).header("content-type", "application/x-ndjson; end=blank-line");
+        // Drop the connection in the middle of a row, seven times. Then end between two rows, as a
+        // proxy may.
         match turn.fetch_add(1, Ordering::SeqCst) {
             broken @ 0..7 => Reply::ok(&body).cut_at(body.len() / (5 + broken as usize)),
-            _ => Reply::ok(&body),
+            7 => terminated(&body.split_inclusive('\n').take(5).collect::<String>()),
+            _ => terminated(&(body + "\n")),
         }
     })
     .await;
@@ -600,7 +604,7 @@ async fn a_scan_goes_on_after_a_broken_connection_without_repeating_or_skipping_
         seen.push(String::from_utf8(row.unwrap().key.to_vec()).unwrap());
     }
     assert_eq!(seen, (0..ROWS).map(key).collect::<Vec<_>>());
-    assert_eq!(peer.rows().len(), 1 + 8);
+    assert_eq!(peer.rows().len(), 1 + 9);
 }
 
 #[tokio::test]

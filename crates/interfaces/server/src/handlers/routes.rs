@@ -58,8 +58,10 @@ const TABLE_ID: Parameter = Parameter::query(
     "tableId",
     "The Table-ID from an earlier response. Returns 410 if the name now refers to another table.",
 );
-const ACCEPT: Parameter =
-    Parameter::header("Accept", "Use application/x-ndjson to receive one JSON object per line.");
+const ACCEPT: Parameter = Parameter::header(
+    "Accept",
+    "Use application/x-ndjson to receive one JSON object per line. With the parameter end=blank-line, a stream ends with a blank line.",
+);
 const CACHE_CONTROL: Parameter =
     Parameter::header("Cache-Control", "Use max-age=N to accept data that is up to N seconds old.");
 const IF_MODIFIED_SINCE: Parameter = Parameter::header("If-Modified-Since", "An HTTP date.");

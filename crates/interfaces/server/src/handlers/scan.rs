@@ -33,6 +33,9 @@ const TEXT_RESERVED_BYTES: usize = 2 * CHUNK_BYTES;
 const NO_MEMORY: &str = "there is not enough request memory for the next rows; retry later";
 /// The memory charged for a scan: one chunk as rows and one as text, plus a margin.
 const SCAN_RESERVED_BYTES: usize = 4 * CHUNK_BYTES;
+/// The media type of a stream that proves its end with a blank line. A proxy that speaks HTTP/1.0
+/// to the server turns a broken connection into a complete response.
+const TERMINATED_LINES: &str = "application/x-ndjson; end=blank-line";
 /// A page ends once it reaches this size, regardless of its row limit.
 pub(crate) const PAGE_BYTES_MAX: usize = 16 << 20;
 
@@ -267,7 +270,9 @@ pub async fn respond(
         Rows::Table(scan) => scan.until(),
         Rows::Index(scan) => scan.until(),
     };
-    let writer = Writer { clip: shape.clip, ..Writer::new(format, view.authors(), shape.keys_only) };
+    let is_terminated = shape.limit.is_none() && !shape.counts && headers.wants_terminated_lines();
+    let writer =
+        Writer { clip: shape.clip, is_terminated, ..Writer::new(format, view.authors(), shape.keys_only) };
     let counted = |count: u64| whole(JSON, format!("{{\"count\":{count}}}\n"));
     let mut response = match (rows, shape.limit) {
         (Rows::Table(scan), _) if shape.counts => counted(scan.count().await?),
@@ -281,7 +286,8 @@ pub async fn respond(
         (rows, None) => stream(rows, view.long_read(table, keys.start, keys.end), writer).await?,
     };
     let headers = response.headers_mut();
-    headers.insert(CONTENT_TYPE, HeaderValue::from_static(format.media_type()));
+    let media_type = if is_terminated { TERMINATED_LINES } else { format.media_type() };
+    headers.insert(CONTENT_TYPE, HeaderValue::from_static(media_type));
     headers.insert(&READ_TX_CLOCK, number_value(until.0));
     headers.insert(VARY, HeaderValue::from_static("Accept, Read-TxClock"));
     add_headers(&mut response, more);
@@ -359,12 +365,22 @@ struct Writer {
     format: Format,
     keys_only: bool,
     clip: Option<usize>,
+    /// Whether a blank line follows the last row.
+    is_terminated: bool,
     begun: bool,
 }
 
 impl Writer {
     fn new(format: Format, authors: Authors, keys_only: bool) -> Writer {
-        Writer { out: BytesMut::new(), authors, format, keys_only, clip: None, begun: false }
+        Writer {
+            out: BytesMut::new(),
+            authors,
+            format,
+            keys_only,
+            clip: None,
+            is_terminated: false,
+            begun: false,
+        }
     }
 
     fn push(&mut self, row: &ScanRow) {
@@ -385,14 +401,19 @@ impl Writer {
         match (self.format, self.begun) {
             (Format::Array, false) => self.out.extend_from_slice(b"[]"),
             (Format::Array, true) => self.out.put_u8(b']'),
+            (Format::Lines, _) if self.is_terminated => self.out.put_u8(b'\n'),
             (Format::Lines, _) => {}
         }
     }
 
+    /// Takes the text so far, except for the end of its last row. A stream that breaks off between
+    /// two chunks is then malformed, even for a client that cannot see how the connection ended.
     fn take(&mut self) -> Bytes {
-        let chunk = std::mem::take(&mut self.out);
+        let mut chunk = std::mem::take(&mut self.out);
+        let row_end = chunk.split_off(chunk.len().saturating_sub("}\n".len()));
         // Preallocate the buffer, assuming that the next chunk will have about the same length.
         self.out = BytesMut::with_capacity(TEXT_RESERVED_BYTES.min(chunk.len() + chunk.len() / 8));
+        self.out.extend_from_slice(&row_end);
         chunk.freeze()
     }
 }
@@ -578,6 +599,24 @@ mod tests {
         assert!(lines.ends_with('\n'));
         assert!(lines.lines().all(|line| serde_json::from_str::<serde_json::Value>(line).is_ok()));
         assert_eq!(lines.lines().count(), 2);
+    }
+
+    #[test]
+    fn every_chunk_ends_within_a_row_and_a_blank_line_can_prove_the_end() {
+        let mut writer =
+            Writer { is_terminated: true, ..Writer::new(Format::Lines, Authors::default(), false) };
+        let mut sent = String::new();
+        for key in [b"a", b"b"] {
+            writer.push(&row(key, 1));
+            sent += str::from_utf8(&writer.take()).unwrap();
+            assert!(
+                serde_json::from_str::<serde_json::Value>(sent.lines().last().unwrap()).is_err(),
+                "{sent}"
+            );
+        }
+        writer.finish();
+        sent += str::from_utf8(&writer.out).unwrap();
+        assert!(sent.ends_with("}\n\n") && sent.lines().count() == 3, "{sent}");
     }
 
     /// The bytes that a client receives when a scan of these chunks is sent over a real HTTP/1.1

@@ -330,6 +330,13 @@ impl<'a> RequestHeaders<'a> {
         self.wants("application/x-ndjson")
     }
 
+    /// Whether the client asks for NDJSON that ends with a blank line.
+    pub(crate) fn wants_terminated_lines(&self) -> bool {
+        let mut parts =
+            self.accept.iter().filter_map(|v| v.to_str().ok()).flat_map(|list| list.split([',', ';']));
+        self.wants_lines() && parts.any(|part| part.trim().eq_ignore_ascii_case("end=blank-line"))
+    }
+
     /// Whether the client asks for an event stream.
     pub(crate) fn wants_events(&self) -> bool {
         self.wants("text/event-stream")

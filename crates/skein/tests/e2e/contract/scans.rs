@@ -54,6 +54,22 @@ fn a_scan_of_nothing_is_an_empty_array_or_no_lines() {
 }
 
 #[test]
+fn a_stream_ends_with_a_blank_line_if_the_client_asks_for_it() {
+    let (table, media_type) = (Table::new(), "application/x-ndjson; end=blank-line");
+    let scan = |query: &str| {
+        table.solo.ask("GET", &format!("{}?{query}", table.path()), &[("Accept", media_type)], "")
+    };
+    assert_eq!(scan("").text(), "\n");
+    table.put("a", "1");
+    let (stream, page) = (scan(""), scan("limit=5"));
+    assert_eq!(
+        (stream.said("content-type"), page.said("content-type")),
+        (media_type, "application/x-ndjson")
+    );
+    assert_eq!(stream.text(), format!("{}\n", page.text()));
+}
+
+#[test]
 fn lines_are_sent_to_those_who_ask_for_them() {
     let table = Table::new();
     for key in ["a", "b", "c"] {

@@ -66,8 +66,9 @@ impl FromStr for TxClock {
 /// Parses a date with an optional time and offset, truncated to microseconds.
 fn parse_date(text: &str) -> Option<TxClock> {
     let mut text = match text.rsplit_once(' ') {
+        Some((local, offset)) if offset.starts_with(['+', '-']) => format!("{local}{offset}"),
         // Query strings decode the `+` of an offset as a space.
-        Some((local, offset)) if local.contains(':') => format!("{local}+{offset}"),
+        Some((local, offset)) if local.contains(':') => format!("{}+{offset}", local.trim_end()),
         _ => text.to_owned(),
     };
     // A fraction may have any number of digits, but `jiff` takes one to nine.
@@ -181,6 +182,8 @@ mod tests {
             ("2027-01-09 16:39", 1_799_512_740),
             ("2027-01-09T16:39:00", 1_799_512_740),
             ("2027-01-09T17:39 01:00", 1_799_512_740),
+            ("2027-01-09 17:39:00 +0100", 1_799_512_740),
+            ("2027-01-09 15:39:00 -0100", 1_799_512_740),
         ] {
             assert_eq!(text.parse(), Ok(TxClock(seconds * 1_000_000)), "{text}");
         }

@@ -169,7 +169,7 @@ impl Port {
                 let error = match self.etcd.space(&self.endpoint.space) {
                     _ if caller.view().is_stopping() => Some(Error::STOPPED),
                     _ if considers_space && self.is_disk_full() => {
-                        Some(Error::new(code::RESOURCE_EXHAUSTED, "ALARM NOSPACE"))
+                        Some(Error { message: "ALARM NOSPACE".into(), ..Error::NO_SPACE })
                     }
                     Ok(space) => space.check_writer(Instant::now() + HEALTH_TIMEOUT).await.err(),
                     Err(error) => Some(error),

@@ -2,7 +2,7 @@
 
 use crate::admin::{connection, parse, unreachable};
 use crate::args::AdminArgs;
-use crate::client::Call;
+use crate::client::{Call, ClientError};
 use crate::error::{CliError, Exit};
 use crate::output::{self, confirmed};
 use crate::progress;
@@ -66,11 +66,13 @@ pub async fn run(
             return Ok(Exit::Done);
         }
     }
-    let response =
-        server.call(Call::new(Method::POST, "/admin/upgrade/finalize")).await.map_err(|error| {
-            unreachable(&admin, "finalisation may have started", &error)
-                .next("check with `skein status`; it is safe to run this command again")
-        })?;
+    let response = server.call(Call::new(Method::POST, "/admin/upgrade/finalize")).await.map_err(
+        |error| match error {
+            ClientError::Connect { .. } | ClientError::WrongPort { .. } => unreachable(&admin, what, &error),
+            _ => unreachable(&admin, "finalisation may have started", &error)
+                .next("check with `skein status`; it is safe to run this command again"),
+        },
+    )?;
     if !response.status.is_success() {
         let peers = fetch(&mut server, &admin, what).await.map(|it| it.peers).unwrap_or_default();
         let why = PeerLabels::new(&peers).substitute(&response.explanation());

@@ -242,6 +242,7 @@ fn the_etcd_api_has_the_nospace_alarm_while_the_disk_is_full() {
     disk.leave(8 << 20);
     within(|| (alarms()[0]["alarm"] == "NOSPACE").then_some(()));
     assert_eq!(["/health", "/health?exclude=NOSPACE", "/readyz"].map(status), [503, 200, 200]);
+    assert_eq!(ask(&etcd, "GET", "/health", &[], b"").json()["reason"], "ALARM NOSPACE");
     disk.free();
     within(|| (status("/health") == 200).then_some(()));
     assert_eq!(alarms(), Value::Null);

@@ -44,21 +44,30 @@ impl Index {
         self.rows.0.wrapping_sub(FIRST_INDEX.0) as u32
     }
 
-    /// Whether the value would bypass the index: it contains the indexed field, but its media type
-    /// is not JSON.
+    /// Whether the value would bypass a unique index: it contains the indexed field, but its media
+    /// type is not JSON. An ordinary index includes such a value.
     pub fn misses(&self, value: &Value, budget: &mut Budget) -> Result<bool, OverBudget> {
+        if !self.is_unique {
+            return Ok(false);
+        }
+        let Some(json) = self.mislabelled_json(value, budget)? else { return Ok(false) };
+        Ok(self.index_keys_of_json(json, budget)?.is_none_or(|index_keys| !index_keys.is_empty()))
+    }
+
+    /// The JSON text of a value that has another media type, if it could contain the indexed field.
+    fn mislabelled_json<'a>(
+        &self,
+        value: &'a Value,
+        budget: &mut Budget,
+    ) -> Result<Option<&'a [u8]>, OverBudget> {
         let text = value.bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&value.bytes);
         let begins_like_json = matches!(text.trim_ascii_start().first(), Some(b'{' | b'['));
         let is_candidate = begins_like_json || self.pointer.is_empty();
         if !is_candidate || !matches!(value.content_type, ContentType::Other(_)) {
-            return Ok(false);
+            return Ok(None);
         }
         budget.work(value.bytes.len())?;
-        if serde_json::from_slice::<IgnoredAny>(text).is_err() {
-            return Ok(false);
-        }
-        let json = Value { content_type: ContentType::Json, bytes: value.bytes.slice_ref(text) };
-        Ok(self.index_keys_within(Some(&json), budget)?.is_none_or(|index_keys| !index_keys.is_empty()))
+        Ok(serde_json::from_slice::<IgnoredAny>(text).is_ok().then_some(text))
     }
 
     /// The distinct index keys of a value, in ascending order. `None` if there are more than
@@ -73,17 +82,27 @@ impl Index {
         value: Option<&Value>,
         budget: &mut Budget,
     ) -> Result<Option<Vec<IndexKey>>, OverBudget> {
-        let Some(value) = value.filter(|it| it.content_type == ContentType::Json) else {
-            return Ok(Some(Vec::new()));
+        let json = match value {
+            Some(value) if value.content_type == ContentType::Json => Some(&value.bytes[..]),
+            Some(value) if !self.is_unique => self.mislabelled_json(value, budget)?,
+            _ => None,
         };
-        budget.copy(value.bytes.len())?;
+        json.map_or(Ok(Some(Vec::new())), |json| self.index_keys_of_json(json, budget))
+    }
+
+    fn index_keys_of_json(
+        &self,
+        json: &[u8],
+        budget: &mut Budget,
+    ) -> Result<Option<Vec<IndexKey>>, OverBudget> {
+        budget.copy(json.len())?;
         let mut index_keys = BTreeSet::new();
         let mut add = |json: &str, budget: &mut Budget| {
             budget.work(2 * STRING_WORK + json.len())?;
             index_keys.extend(IndexKey::of(json));
             if INDEX_KEYS_MAX < index_keys.len() { Err(PatchFault::TooManyIndexKeys) } else { Ok(()) }
         };
-        let json = str::from_utf8(&value.bytes).unwrap_or_default();
+        let json = str::from_utf8(json).unwrap_or_default();
         let added = get(json, &self.pointer, budget).and_then(|found| match found.trim() {
             array if array.starts_with('[') => for_each_element(array, budget, add),
             scalar => add(scalar, budget),

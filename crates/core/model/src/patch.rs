@@ -90,9 +90,9 @@ pub enum PatchFault {
         /// The [number](crate::index::Index::number) of the index.
         index: u32,
     },
-    /// The new value is JSON and contains an indexed field, but has a non-JSON media type and
-    /// would bypass the index. Also applies to whole-value writes.
-    #[error("an index requires JSON values to have the media type application/json")]
+    /// The new value is JSON and contains a uniquely indexed field, but has a non-JSON media type
+    /// and would bypass the index. Also applies to whole-value writes.
+    #[error("a unique index requires JSON values to have the media type application/json")]
     HiddenFromIndex {
         /// The [number](crate::index::Index::number) of the index.
         index: u32,

@@ -195,9 +195,9 @@ impl Schema {
         self.indexes.get(&id).into_iter().flatten().map(|(name, index)| (name.as_str(), index))
     }
 
-    /// Looks up the name of a table's index by its [number](Index::number).
+    /// Looks up the name of a table's unique index by its [number](Index::number).
     pub fn index_name(&self, id: TableId, number: u32) -> Option<&str> {
-        self.indexes(id).find(|(_, index)| index.number() == number).map(|(name, _)| name)
+        self.indexes(id).find(|(_, index)| index.is_unique && index.number() == number).map(|(name, _)| name)
     }
 
     /// The original text, including comments.

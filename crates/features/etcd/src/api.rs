@@ -174,6 +174,8 @@ impl Port {
                     Ok(space) => space.check_writer(Instant::now() + HEALTH_TIMEOUT).await.err(),
                     Err(error) => Some(error),
                 };
+                // A writer cannot start on a full disk, but reads still work.
+                let error = error.filter(|error| considers_space || *error != Error::NO_SPACE);
                 let Some(error) = error else { return Ok(respond(json!({"health": "true", "reason": ""}))) };
                 let mut response = respond(json!({"health": "false", "reason": error.message}));
                 *response.status_mut() = http::StatusCode::SERVICE_UNAVAILABLE;

@@ -39,7 +39,7 @@ pub(crate) enum Blocker {
     #[default]
     None,
     TooManyElements(Bytes),
-    /// The value is JSON but has a non-JSON media type, so it would bypass the index.
+    /// The value is JSON but has a non-JSON media type, so it would bypass a unique index.
     WrongMediaType(Bytes),
 }
 

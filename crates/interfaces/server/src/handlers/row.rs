@@ -451,8 +451,8 @@ pub fn unchanged(view: &View<'_>, row: &RowName, why: PatchFault) -> Box<Problem
         PatchFault::HiddenFromIndex { .. } => (
             Kind::NeedsJson,
             format!(
-                "The value for the row {row} is JSON but has a different media type, so the \
-                 index{named} would miss it. Send it as application/json."
+                "The value for the row {row} is JSON but has a different media type, so the unique \
+                 index{named} cannot check it. Send it as application/json."
             ),
         ),
         PatchFault::NoRow => (

@@ -87,7 +87,7 @@ kinds! {
     TooLarge = PAYLOAD_TOO_LARGE, "too-large", "The request is too large";
     UnsupportedEncoding = UNSUPPORTED_MEDIA_TYPE, "unsupported-encoding",
         "The content encoding is not supported";
-    NeedsJson = UNSUPPORTED_MEDIA_TYPE, "needs-json", "An index needs the value as JSON";
+    NeedsJson = UNSUPPORTED_MEDIA_TYPE, "needs-json", "A unique index needs the value as JSON";
     BadRange = RANGE_NOT_SATISFIABLE, "bad-range", "The range is beyond the end of the value";
     UnknownHost = MISDIRECTED_REQUEST, "unknown-host", "The host name is not recognised";
     TransactionIdReused = UNPROCESSABLE_ENTITY, "transaction-id-reused",

@@ -261,13 +261,20 @@ fn a_unique_index_names_itself_and_cannot_be_bypassed_with_a_media_type() {
 }
 
 #[test]
-fn an_ordinary_index_rejects_json_that_it_would_miss() {
+fn an_ordinary_index_includes_json_with_another_media_type() {
     let shop = Shop::new(&["--index", "user"]);
-    for media_type in ["text/plain;charset=UTF-8", "application/vnd.api+json"] {
-        let reply =
-            ask(&shop.server.http, "PUT", "/t/a", &[("Content-Type", media_type)], br#"{"user":"ann"}"#);
-        assert_eq!(problem(&reply, 415, "needs-json")["index"], "user", "{media_type}");
+    for (target, media_type) in [("/t/a", "text/plain;charset=UTF-8"), ("/t/b", "application/vnd.api+json")] {
+        written(&ask(
+            &shop.server.http,
+            "PUT",
+            target,
+            &[("Content-Type", media_type)],
+            br#"{"user":"ann"}"#,
+        ));
     }
+    assert_eq!(shop.keys("by=user&is=ann"), "ab");
+    written(&shop.put("a", json!({"user": "bob"})));
+    assert_eq!(shop.keys("by=user"), "ba");
 }
 
 /// A table whose index takes longer to build than a schema change waits for it.

@@ -224,6 +224,9 @@ fn a_full_disk_stops_only_new_data() {
     for target in ["/t", "/t?by=n"] {
         assert_eq!(peer.get(target).json().as_array().unwrap().len(), 10, "{target}");
     }
+    assert_eq!(peer.ask("DELETE", "/t?prefix=15", &[], "").json()["rows"], 1);
+    peer.command(&["table", "empty", "t", "--yes"]);
+    assert_eq!(peer.get("/t").text(), "[]");
     assert_eq!(peer.ask("PUT", "/t/0", &[], "1").status, 507);
 }
 
@@ -233,7 +236,7 @@ fn the_etcd_api_has_the_nospace_alarm_while_the_disk_is_full() {
     let etcd = free_addr().to_string();
     let flags =
         ["--solo", "--init", "--log-segment", "1MiB", "--disk-reserve", "16MiB", "--etcd-addr", &etcd];
-    let _server = Server::start(&flags, &disk.path("db"));
+    let server = Server::start(&flags, &disk.path("db"));
     let status = |target| ask(&etcd, "GET", target, &[], b"").status;
     let alarms = || ask(&etcd, "POST", "/v3/maintenance/alarm", &[], b"{}").json()["alarms"].clone();
     within(|| (status("/health") == 200).then_some(()));
@@ -243,6 +246,10 @@ fn the_etcd_api_has_the_nospace_alarm_while_the_disk_is_full() {
     within(|| (alarms()[0]["alarm"] == "NOSPACE").then_some(()));
     assert_eq!(["/health", "/health?exclude=NOSPACE", "/readyz"].map(status), [503, 200, 200]);
     assert_eq!(ask(&etcd, "GET", "/health", &[], b"").json()["reason"], "ALARM NOSPACE");
+    server.stop();
+    disk.leave(8 << 20);
+    let _server = Server::start(&flags, &disk.path("db"));
+    within(|| (["/health", "/readyz"].map(status) == [503, 200]).then_some(()));
     disk.free();
     within(|| (status("/health") == 200).then_some(()));
     assert_eq!(alarms(), Value::Null);

@@ -7,7 +7,7 @@ use crate::replica::shared::Reply;
 use crate::rules::ownership::OwnershipStep;
 use crate::rules::two_phase::{Begin, TxQuery, TxRequest};
 use skein_model::apps::EventKey;
-use skein_model::system_tables::MARKERS;
+use skein_model::system_tables::{BULK_DELETIONS, MARKERS};
 use skein_model::{
     Conflict, ContentType, Expect, LosingWrite, Marker, Origin, RowOp, TableId, Transaction, TxClock, TxId,
     WriteOp,
@@ -231,7 +231,10 @@ impl Request {
     /// What the request needs disk space for. `None` for the clock ceiling and the horizons: time
     /// advances while the log and the store accept entries, or expired rows would stay visible.
     pub(super) fn space_use(&self) -> Option<SpaceUse> {
-        let adds_nothing = |op: &RowOp| matches!(op.op, WriteOp::Delete | WriteOp::Hold);
+        // Deleting a range or emptying a table also writes a small record.
+        let adds_nothing = |op: &RowOp| {
+            matches!(op.op, WriteOp::Delete | WriteOp::Hold) || [BULK_DELETIONS, MARKERS].contains(&op.table)
+        };
         let is_upkeep = match &self.command {
             Command::Raise(_) => return None,
             Command::ExtendTtl { .. } => true,

@@ -104,7 +104,7 @@ fn write_bytes(index_key_and_key: usize) -> usize {
 }
 
 /// Extracts the index keys of a value. The inner error identifies an index in which the value has
-/// too many keys or, with `is_new`, an index that would miss the value.
+/// too many keys or, with `is_new`, a unique index that would miss the value.
 fn index_keys<'a>(
     indexes: &'a [Index],
     value: Option<&Value>,

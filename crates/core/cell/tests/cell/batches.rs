@@ -218,7 +218,7 @@ async fn transfers_over_cohorts_keep_the_total_in_every_scan_and_all_of_them_get
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "takes ten seconds or more; .ci/run includes it"]
+#[ignore = "uses much CPU time; .ci/long includes it"]
 async fn transfers_go_on_when_a_peer_that_runs_some_of_them_and_leads_cohorts_is_killed() {
     let mut peers = four_cohorts().await;
     bank(&mut peers, &[1, 2, 3], async |peers| {

@@ -93,7 +93,7 @@ async fn versions(cell: &Cell, since: TxClock, until: TxClock) -> BTreeSet<(Byte
 }
 
 #[test]
-#[ignore = "takes ten seconds or more; .ci/run includes it"]
+#[ignore = "uses much CPU time; .ci/long includes it"]
 fn a_long_catch_up_ends_at_the_present_and_tells_each_version_once() {
     const ROWS: u64 = 2000;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().start_paused(true).build();

@@ -175,7 +175,7 @@ async fn change_the_number_under_writes(count: u64, plans: &[&[&[u64]]]) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "takes ten seconds or more; .ci/run includes it"]
+#[ignore = "uses much CPU time; .ci/long includes it"]
 async fn one_cohort_of_one_peer_becomes_two_and_one_again_while_rows_are_written() {
     change_the_number_under_writes(1, &[&[&[1], &[1]], &[&[1]]]).await;
 }

@@ -240,7 +240,7 @@ async fn a_repair_after_a_merge_does_not_bring_back_a_row_whose_deletion_the_mer
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "takes ten seconds or more; .ci/run includes it"]
+#[ignore = "uses much CPU time; .ci/long includes it"]
 async fn a_scheduled_check_raises_an_alert_and_all_cells_list_the_conflicts() {
     let world = World::open(&[2, 1]).await;
     let [ams, nyc] = [0, 1].map(|at| &world.cells[at]);

@@ -83,7 +83,7 @@ async fn a_failover_keeps_the_writes_that_the_old_writer_had_lost() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "takes ten seconds or more; .ci/run includes it"]
+#[ignore = "uses much CPU time; .ci/long includes it"]
 async fn a_recovery_takes_no_deleted_row_from_a_cell_that_skipped_the_deletion() {
     let world = with_undetected_rollback().await;
     let (ams, nyc) = (&world.cells[AMS], &world.cells[NYC]);
@@ -301,7 +301,7 @@ async fn a_restored_cell_takes_no_deleted_row_from_a_cell_that_went_further_back
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "takes ten seconds or more; .ci/run includes it"]
+#[ignore = "uses much CPU time; .ci/long includes it"]
 async fn a_recovering_cell_takes_no_deleted_row_from_a_cell_that_went_further_back() {
     let world = with_stale_cell(2).await;
     let ams = &world.cells[AMS];
@@ -311,7 +311,7 @@ async fn a_recovering_cell_takes_no_deleted_row_from_a_cell_that_went_further_ba
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "takes ten seconds or more; .ci/run includes it"]
+#[ignore = "uses much CPU time; .ci/long includes it"]
 async fn restored_cells_that_have_filled_each_other_still_take_no_deleted_row() {
     let mut world = with_stale_cell(3).await;
     for cell in [AMS, OSL] {

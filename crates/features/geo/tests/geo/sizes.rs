@@ -58,7 +58,7 @@ async fn a_full_sync_copies_rows_whose_index_rows_exceed_a_log_entry() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "takes ten seconds or more; .ci/run includes it"]
+#[ignore = "uses much CPU time; .ci/long includes it"]
 async fn a_new_writer_adopts_rows_whose_index_rows_exceed_a_log_entry() {
     let world = with_indexes(&[1, 1]).await;
     let [ams, nyc] = [0, 1].map(|at| &world.cells[at]);
@@ -113,7 +113,7 @@ async fn write_largest(cell: &Geo, limit: usize, batch: impl Fn(usize) -> Vec<Ro
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "takes ten seconds or more; .ci/run includes it"]
+#[ignore = "uses much CPU time; .ci/long includes it"]
 async fn the_largest_accepted_writes_are_replicated() {
     let world = with_indexes(&[1, 1]).await;
     let [ams, nyc] = [0, 1].map(|at| &world.cells[at]);

@@ -123,7 +123,7 @@ fn recorded_damage_is_not_offered_and_makes_the_server_write_a_full_backup() {
 }
 
 #[test]
-#[ignore = "takes ten seconds or more; .ci/run includes it"]
+#[ignore = "uses much CPU time; .ci/long includes it"]
 fn an_interrupted_backup_and_an_interrupted_restore_resume() {
     let ground = Ground::new();
     let [target, key, dir] = ["backups", "key", "new"].map(|name| path(&ground, name));

@@ -276,7 +276,7 @@ fn the_moment_before_a_drop_or_a_renaming_has_the_tables_of_that_moment() {
 }
 
 #[test]
-#[ignore = "takes ten seconds or more; .ci/run includes it"]
+#[ignore = "uses much CPU time; .ci/long includes it"]
 fn a_server_replaces_a_damaged_chain_and_notices_its_copy_and_a_vanished_target() {
     let ground = Ground::new();
     let [target, dir, copy] = ["backups", "cell", "copy"].map(|name| path(&ground, name));

@@ -92,7 +92,7 @@ fn bare(url: &Value) -> String {
 }
 
 #[test]
-#[ignore = "takes ten seconds or more; .ci/run includes it"]
+#[ignore = "uses much CPU time; .ci/long includes it"]
 fn the_page_outlives_any_peer_and_a_killed_demo_leaves_nothing_behind() {
     let mut demo = Demo::start(&["--rate", "50"]);
     let addr = bare(&demo.peers("url")[0]);
@@ -159,7 +159,7 @@ fn the_page_outlives_any_peer_and_a_killed_demo_leaves_nothing_behind() {
 }
 
 #[test]
-#[ignore = "takes ten seconds or more; .ci/run includes it"]
+#[ignore = "uses much CPU time; .ci/long includes it"]
 fn a_demo_continues_in_a_kept_directory_and_leaves_other_directories_alone() {
     let root = tempfile::tempdir().unwrap();
     let kept = root.path().join("kept");

@@ -142,7 +142,7 @@ fn a_peer_that_lost_its_directory_is_refused_until_it_is_forgotten_and_then_fill
 }
 
 #[test]
-#[ignore = "takes ten seconds or more; .ci/run includes it"]
+#[ignore = "uses much CPU time; .ci/long includes it"]
 fn the_catalog_is_one_store_whichever_peer_is_asked() {
     let ground = Ground::new();
     let [first, second, third] = three(&ground);

@@ -134,7 +134,7 @@ fn apply(ground: &Ground, peer: &Peer, cohorts: usize) -> String {
 }
 
 #[test]
-#[ignore = "takes ten seconds or more; .ci/run includes it"]
+#[ignore = "uses much CPU time; .ci/long includes it"]
 fn one_cohort_becomes_two_then_four_then_one_under_load_and_nobody_notices() {
     let ground = Ground::new();
     let peers = three(&ground);

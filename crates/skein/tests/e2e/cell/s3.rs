@@ -71,7 +71,7 @@ impl Drop for Garage {
 }
 
 #[test]
-#[ignore = "takes ten seconds or more; .ci/run includes it"]
+#[ignore = "uses much CPU time; .ci/long includes it"]
 fn the_archive_has_every_moment_although_the_target_fills_up_and_dies_and_so_does_its_peer() {
     let ground = Ground::new();
     let Some(mut garage) = Garage::start(&ground) else {

@@ -99,7 +99,7 @@ fn an_import_into_a_table_that_exists_needs_no_admin_port() {
 }
 
 #[test]
-#[ignore = "takes ten seconds or more; .ci/run includes it"]
+#[ignore = "uses much CPU time; .ci/long includes it"]
 fn a_benchmark_of_several_peers_goes_through_the_client_unless_told_to_ask_directly() {
     let ground = Ground::new();
     let [first, second, third] = three(&ground);

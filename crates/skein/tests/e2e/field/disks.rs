@@ -332,7 +332,7 @@ fn a_full_drive_costs_its_peer_the_leadership_of_all_cohorts() {
 }
 
 #[test]
-#[ignore = "takes ten seconds or more; .ci/run includes it"]
+#[ignore = "uses much CPU time; .ci/long includes it"]
 fn a_peer_without_room_for_the_rows_that_it_is_to_get_says_so() {
     let ground = Ground::new();
     let drive = SmallDrive::mount(ground.dir(SECOND));

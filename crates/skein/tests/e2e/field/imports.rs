@@ -98,7 +98,7 @@ fn an_import_resumed_in_another_database_starts_over() {
 }
 
 #[test]
-#[ignore = "takes ten seconds or more; .ci/run includes it"]
+#[ignore = "uses much CPU time; .ci/long includes it"]
 fn an_import_resumed_in_an_older_copy_starts_over_and_in_the_same_database_it_does_not() {
     let place = Place::new();
     let server = place.start();
@@ -121,7 +121,7 @@ fn an_import_resumed_in_an_older_copy_starts_over_and_in_the_same_database_it_do
 }
 
 #[test]
-#[ignore = "takes ten seconds or more; .ci/run includes it"]
+#[ignore = "uses much CPU time; .ci/long includes it"]
 fn an_import_notices_that_the_database_was_put_back_meanwhile() {
     let place = Place::new();
     let server = place.start();
@@ -171,7 +171,7 @@ fn a_resumed_import_reports_no_row_as_lost_that_it_wrote_itself() {
 }
 
 #[test]
-#[ignore = "takes ten seconds or more; .ci/run includes it"]
+#[ignore = "uses much CPU time; .ci/long includes it"]
 fn after_rows_were_deleted_the_user_says_whether_to_write_them_again() {
     let place = Place::new();
     let server = place.start();

@@ -110,7 +110,7 @@ fn bodies_that_want_more_than_the_memory_budget_are_turned_away() {
 }
 
 #[test]
-#[ignore = "takes ten seconds or more; .ci/run includes it"]
+#[ignore = "uses much CPU time; .ci/long includes it"]
 fn clients_that_are_too_slow_are_cut() {
     let table = Table::new();
     let addr = &table.solo.server.http;
@@ -144,7 +144,7 @@ fn clients_that_are_too_slow_are_cut() {
 }
 
 #[test]
-#[ignore = "takes ten seconds or more; .ci/run includes it"]
+#[ignore = "uses much CPU time; .ci/long includes it"]
 fn clients_that_vanish_leave_nothing_behind() {
     let table = Table::new();
     let value = format!("\"{}\"", "x".repeat(1 << 20));

@@ -288,13 +288,13 @@ fn a_cell_of_three_goes_on_and_loses_nothing_whichever_peer_falls_out() {
 }
 
 #[test]
-#[ignore = "takes ten seconds or more; .ci/run includes it"]
+#[ignore = "uses much CPU time; .ci/long includes it"]
 fn four_cohorts_on_three_peers_lose_nothing_whichever_peer_falls_out() {
     torture(4, 20_261_124, UNDER_TEST, &random_rounds());
 }
 
 #[test]
-#[ignore = "takes ten seconds or more; .ci/run includes it"]
+#[ignore = "uses much CPU time; .ci/long includes it"]
 fn batches_continue_while_the_leaders_of_two_cohorts_cannot_reach_each_other() {
     if or_skip("namespaces", Nets::new(0)).is_some() {
         torture(2, 1, UNDER_TEST, &[Some((1, Fault::Deaf(2))); 3]);

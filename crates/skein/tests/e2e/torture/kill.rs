@@ -43,7 +43,7 @@ fn whatever_a_power_failure_meets_acknowledged_writes_stay_though_all_that_was_n
 
 #[test]
 #[cfg(target_os = "linux")]
-#[ignore = "takes ten seconds or more; .ci/run includes it"]
+#[ignore = "uses much CPU time; .ci/long includes it"]
 fn values_in_blob_files_survive_power_failures() {
     let Some(mut disk) = or_skip("fuse", Mounted::new()) else { return };
     let (dir, mut rng) = (disk.path().join("data"), Rng::of_run(20_261_229));

@@ -210,7 +210,7 @@ fn a_tick_that_runs_while_the_clock_is_set_back_has_successors() {
 
 /// `SKEIN_TEST_SECONDS` sets the test duration.
 #[test]
-#[ignore = "takes ten seconds or more; .ci/run includes it"]
+#[ignore = "uses much CPU time; .ci/long includes it"]
 fn no_tick_comes_twice_while_leaders_are_killed() {
     let ground = Ground::new();
     let mut peers = Vec::from(ground.cell_of_three(&[]));

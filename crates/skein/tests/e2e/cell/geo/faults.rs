@@ -61,7 +61,7 @@ fn cells_that_were_cut_off_become_equal_and_a_rewind_reaches_both() {
 }
 
 #[test]
-#[ignore = "takes ten seconds or more; .ci/run includes it"]
+#[ignore = "uses much CPU time; .ci/long includes it"]
 fn a_restored_cell_gets_the_missing_writes_back_with_its_own() {
     let mut world = World::start(&["ams", "osl"]);
     world.join();
@@ -151,7 +151,7 @@ fn hand_overs_under_load_lose_no_write_and_let_one_cell_write_at_a_time() {
 }
 
 #[test]
-#[ignore = "takes ten seconds or more; .ci/run includes it"]
+#[ignore = "uses much CPU time; .ci/long includes it"]
 fn a_cell_short_of_space_drops_the_history_for_others_and_a_link_into_a_full_one_waits() {
     let Some(disk) = or_skip("mount", SmallDisk::mount()) else { return };
     let root = tempfile::tempdir().unwrap();
@@ -214,7 +214,7 @@ fn a_cell_short_of_space_drops_the_history_for_others_and_a_link_into_a_full_one
 }
 
 #[test]
-#[ignore = "takes ten seconds or more; .ci/run includes it"]
+#[ignore = "uses much CPU time; .ci/long includes it"]
 fn a_cell_that_is_rolled_back_serves_nothing_until_it_has_the_writes_of_all_others() {
     let mut world = World::start(&["ams", "nyc", "osl"]);
     world.join();
@@ -243,7 +243,7 @@ fn a_cell_that_is_rolled_back_serves_nothing_until_it_has_the_writes_of_all_othe
 }
 
 #[test]
-#[ignore = "takes ten seconds or more; .ci/run includes it"]
+#[ignore = "uses much CPU time; .ci/long includes it"]
 fn divergent_writes_raise_an_alert_until_they_are_dropped() {
     let world = World::start(&["ams", "osl"]);
     world.join();

@@ -40,7 +40,7 @@ fn scan(server: &Server, query: &str) -> Vec<(Value, Value)> {
 
 /// Set `GROUP_KILLS=100` for a longer run.
 #[test]
-#[ignore = "takes ten seconds or more; .ci/run includes it"]
+#[ignore = "uses much CPU time; .ci/long includes it"]
 fn kills_of_the_peer_that_runs_the_link_repeat_no_version_and_a_check_finds_a_damaged_replica() {
     let kills = std::env::var("GROUP_KILLS").map_or(5, |kills| kills.parse().unwrap());
     let (ground, any) = (Ground::new(), format!("{}:0", own_loopback()));

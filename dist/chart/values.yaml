@@ -1,4 +1,4 @@
-# The image that you built from the container package, as in example.com/skein:0.9.0. Required.
+# The image that you built from the container package, as in example.com/skein:0.10.0. Required.
 image: ""
 imagePullSecrets: []
 

@@ -1,6 +1,7 @@
 //! Alert kinds: the faults that a peer can report.
 
 use serde::{Deserialize, Serialize};
+use skein_model::CellVersion;
 use std::time::Duration;
 
 /// The kinds of faults. `docs/operations/monitoring.md` describes how to respond to each.
@@ -79,11 +80,18 @@ pub enum AlertKind {
     DivergentWrites,
     /// A peer cannot be reached directly, so a third peer relays the connection to it.
     PeerRelayed,
+    /// The wall clocks have stepped, and the cell's time has not followed them.
+    ClockStepped,
+    /// History is being erased before the end of the default retention period, to free disk space.
+    RetentionShortened,
+    /// The loss of one zone would leave a cohort without a majority, although the cell has enough
+    /// zones.
+    ZoneAtRisk,
 }
 
 impl AlertKind {
     /// All alert kinds. The metrics report 0 for kinds with no active alert.
-    pub const ALL: [AlertKind; 32] = [
+    pub const ALL: [AlertKind; 35] = [
         AlertKind::NotServing,
         AlertKind::NoMajority,
         AlertKind::PeerDown,
@@ -116,7 +124,15 @@ impl AlertKind {
         AlertKind::GroupStuck,
         AlertKind::DivergentWrites,
         AlertKind::PeerRelayed,
+        AlertKind::ClockStepped,
+        AlertKind::RetentionShortened,
+        AlertKind::ZoneAtRisk,
     ];
+
+    /// The first cell version whose peers can decode this kind.
+    pub fn since(self) -> CellVersion {
+        if self <= AlertKind::PeerRelayed { CellVersion::FIRST } else { CellVersion::V0_10 }
+    }
 
     /// The name in metrics, in JSON and in alert rules.
     pub fn name(self) -> &'static str {
@@ -153,6 +169,9 @@ impl AlertKind {
             AlertKind::CellRolledBack => "cell-rolled-back",
             AlertKind::GroupStuck => "group-stuck",
             AlertKind::DivergentWrites => "divergent-writes",
+            AlertKind::ClockStepped => "clock-stepped",
+            AlertKind::RetentionShortened => "retention-shortened",
+            AlertKind::ZoneAtRisk => "zone-at-risk",
         }
     }
 
@@ -163,6 +182,7 @@ impl AlertKind {
             AlertKind::TimesAhead
             | AlertKind::CertificateExpiring
             | AlertKind::TokenExpiring
+            | AlertKind::ZoneAtRisk
             | AlertKind::DivergentWrites => Duration::from_secs(3600),
             _ => Duration::from_secs(60),
         }

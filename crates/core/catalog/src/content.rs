@@ -192,6 +192,7 @@ fn first_state(before: &CatalogState, index: u64, bootstrap: &Bootstrap) -> Resu
         backups: Default::default(),
         geo: Default::default(),
         apps: Arc::default(),
+        additions: Arc::default(),
     };
     use_schema(&mut state, parse_schema(&bootstrap.schema)?);
     for cohort in &bootstrap.cohorts {

@@ -20,8 +20,8 @@ use std::sync::Arc;
 
 pub use skein_storage::small_file::FileError;
 
-/// The format that this build writes and reads.
-pub const CATALOG_FORMAT: u32 = 18;
+/// The format of a catalog at the current cell version.
+pub const CATALOG_FORMAT: u32 = 19;
 /// The maximum file size accepted. The largest allowed atlas, schema, membership and keys together
 /// use less than half of this.
 pub const FILE_BYTES_MAX: u64 = 64 << 20;
@@ -34,8 +34,29 @@ pub const LEARNED: &str = "catalog.learned";
 pub const INTENT: &str = "catalog.founding";
 
 const KIND: Kind = Kind { name: "skein-catalog", format: CATALOG_FORMAT, bytes_max: FILE_BYTES_MAX };
+/// The file at cell version 0.9. A bootstrap's record has this format at every version.
+const FIRST_KIND: Kind = Kind { format: 18, ..KIND };
 /// The file in the [next] release.
 const NEXT_KIND: Kind = Kind { format: CATALOG_FORMAT + 1, ..KIND };
+
+fn kind_at(version: CellVersion) -> Kind {
+    match version {
+        CellVersion::FIRST => FIRST_KIND,
+        _ if next::is(version) => NEXT_KIND,
+        _ => KIND,
+    }
+}
+
+/// Calls `read` with each supported format until one matches the file's.
+fn in_any_format<T>(read: impl Fn(Kind) -> Result<T, FileError>) -> Result<T, FileError> {
+    let mut result = read(FIRST_KIND);
+    for kind in [KIND, kind_at(CellVersion::supported())] {
+        if matches!(result, Err(FileError::UnsupportedFormat { .. })) {
+            result = read(kind);
+        }
+    }
+    result
+}
 
 /// The content of a file, and its position in the log of the catalog's group.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -51,12 +72,7 @@ pub struct Saved {
 
 /// Reads a catalog file, or returns `None` if it does not exist. Performs blocking I/O.
 pub fn read(disk: &dyn Disk, name: &str) -> Result<Option<Saved>, FileError> {
-    let body = match small_file::read(disk, name, KIND) {
-        Err(FileError::UnsupportedFormat { .. }) if next::is(CellVersion::supported()) => {
-            small_file::read(disk, name, NEXT_KIND)?
-        }
-        read => read?,
-    };
+    let body = in_any_format(|kind| small_file::read(disk, name, kind))?;
     body.map(|body| decode(&body, &disk.describe(name))).transpose()
 }
 
@@ -72,13 +88,12 @@ pub fn read_supported(disk: &dyn Disk, name: &str, supported: CellVersion) -> Re
 /// Decodes a catalog file, returning an error for malformed input. `file` is the name used in error
 /// messages.
 pub fn parse(bytes: &[u8], file: &str) -> Result<Saved, FileError> {
-    decode(KIND.body(bytes, file)?, file)
+    decode(in_any_format(|kind| kind.body(bytes, file))?, file)
 }
 
 /// Replaces a file durably. On error, the old file is left in place. Performs blocking I/O.
 pub fn write(disk: &dyn Disk, name: &str, saved: &Saved) -> Result<(), FileError> {
-    let kind = if next::is(saved.content.state.cell_version.active) { NEXT_KIND } else { KIND };
-    small_file::replace(disk, name, kind, &encode(saved))
+    small_file::replace(disk, name, kind_at(saved.content.state.cell_version.active), &encode(saved))
 }
 
 /// Whether any catalog file exists. A peer that stores rows always has one, unless its files were
@@ -91,13 +106,13 @@ pub fn is_there(disk: &dyn Disk) -> Result<bool, FileError> {
 
 /// Reads the record of this peer's in-progress bootstrap, if any. Performs blocking I/O.
 pub(crate) fn read_intent(disk: &dyn Disk) -> Result<Option<Bootstrap>, FileError> {
-    let body = small_file::read(disk, INTENT, KIND)?;
+    let body = small_file::read(disk, INTENT, FIRST_KIND)?;
     body.map(|body| decode(&body, &disk.describe(INTENT))).transpose()
 }
 
 /// Durably records the intent to bootstrap. Performs blocking I/O.
 pub(crate) fn write_intent(disk: &dyn Disk, bootstrap: &Bootstrap) -> Result<(), FileError> {
-    small_file::replace(disk, INTENT, KIND, &encode(bootstrap))
+    small_file::replace(disk, INTENT, FIRST_KIND, &encode(bootstrap))
 }
 
 /// Removes the record of the in-progress bootstrap. Performs blocking I/O.
@@ -134,7 +149,7 @@ pub(crate) fn learned(state: &Arc<crate::CatalogState>) -> Saved {
 }
 
 #[cfg(test)]
-skein_testkit::golden_layout!(golden_catalog_files, CATALOG_FORMAT, Saved, Bootstrap);
+skein_testkit::golden_layout!(golden_catalog_files, FIRST_KIND.format, Saved, Bootstrap);
 
 #[cfg(test)]
 mod tests;

@@ -565,4 +565,4 @@ impl Inner {
 }
 
 #[cfg(test)]
-skein_testkit::golden_layout!(golden_catalog_summary, skein_model::CellVersion::CURRENT, Summary);
+skein_testkit::golden_layout!(golden_catalog_summary, skein_model::CellVersion::FIRST, Summary);

@@ -1,5 +1,6 @@
 //! The cell's metadata, which every peer has: the atlas, the schema and the members.
 
+pub mod additions;
 pub mod peer_keys;
 pub mod resharding;
 pub mod table_ids;
@@ -9,6 +10,7 @@ pub mod upgrade;
 use crate::backups::BackupState;
 use crate::geo::state::{Admission, GeoState};
 use crate::geo::watermarks::Home;
+use crate::state::additions::{Additions, Head};
 use crate::state::peer_keys::PeerKeys;
 use crate::state::resharding::Resharding;
 use crate::state::table_ids::TableIds;
@@ -17,7 +19,7 @@ use crate::state::upgrade::VersionRecord;
 use serde::{Deserialize, Serialize};
 use skein_model::access::AccessState;
 use skein_model::apps::AppState;
-use skein_model::{Atlas, Cohort, HostId, RaftGroupId, RowOp, Schema, SiteId, StoreId};
+use skein_model::{Atlas, CellVersion, Cohort, HostId, RaftGroupId, RowOp, Schema, SiteId, StoreId};
 use skein_raft::{Lineage, ReplicaAddr};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -132,6 +134,8 @@ pub struct CatalogState {
     pub geo: GeoState,
     /// The apps.
     pub apps: Arc<AppState>,
+    /// The parts that cell version 0.10 adds.
+    pub additions: Arc<Additions>,
 }
 
 impl Default for CatalogState {
@@ -161,6 +165,7 @@ impl Default for CatalogState {
             backups: BackupState::default(),
             geo: GeoState::default(),
             apps: Arc::default(),
+            additions: Arc::default(),
         }
     }
 }
@@ -214,6 +219,11 @@ impl CatalogState {
     pub fn admit(&self, ops: &mut [RowOp]) -> Admission {
         let has_groups = self.geo.version != 0 || !self.geo.former.is_empty();
         if has_groups { self.geo.admit(self.site(), ops) } else { Admission::Allowed }
+    }
+
+    /// Whether the formats and commands of a cell version may be used.
+    pub fn has(&self, version: CellVersion) -> bool {
+        version <= self.cell_version.active
     }
 
     /// Whether the cell has been bootstrapped.
@@ -401,7 +411,7 @@ pub struct StateFault(pub &'static str);
 /// The serialised form, with full copies of the data that is shared or parsed in memory.
 #[derive(Serialize, Deserialize)]
 struct Body {
-    cell_version: VersionRecord,
+    cell_version: Head,
     bootstrap_id: Option<BootstrapId>,
     version: u64,
     atlas: Arc<Atlas>,
@@ -430,7 +440,7 @@ struct Body {
 impl From<CatalogState> for Body {
     fn from(state: CatalogState) -> Body {
         Body {
-            cell_version: state.cell_version,
+            cell_version: Head { version: state.cell_version, additions: state.additions },
             bootstrap_id: state.bootstrap_id,
             version: state.version,
             atlas: state.atlas,
@@ -464,7 +474,8 @@ impl TryFrom<Body> for CatalogState {
     fn try_from(body: Body) -> Result<CatalogState, StateFault> {
         let schema = Schema::parse(&body.schema).map_err(|_| StateFault("the schema cannot be read"))?;
         let state = CatalogState {
-            cell_version: body.cell_version,
+            cell_version: body.cell_version.version,
+            additions: body.cell_version.additions,
             bootstrap_id: body.bootstrap_id,
             version: body.version,
             atlas: body.atlas,

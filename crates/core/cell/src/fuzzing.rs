@@ -56,7 +56,7 @@ pub fn memory(bytes: &[u8]) {
 #[cfg(test)]
 skein_testkit::golden_layout!(
     golden_peer_messages,
-    skein_model::CellVersion::CURRENT,
+    skein_model::CellVersion::FIRST,
     RowCall,
     Result<RowResponse, RequestError>,
     HostReport,

@@ -18,8 +18,10 @@ pub struct CellVersion(pub u16);
 impl CellVersion {
     /// The version of the first release. Every later release supports it.
     pub const FIRST: CellVersion = CellVersion(0x00_09);
+    /// Version 0.10, for the gates of the formats that it introduces.
+    pub const V0_10: CellVersion = CellVersion(0x00_0A);
     /// The version of this release.
-    pub const CURRENT: CellVersion = CellVersion(0x00_09);
+    pub const CURRENT: CellVersion = CellVersion::V0_10;
 
     /// The newest version that this process supports: [`CURRENT`](Self::CURRENT), unless a test
     /// build acts as the [next] release.
@@ -98,6 +100,12 @@ impl VersionGate {
             return self.supported;
         }
         CellVersion(self.active.load(Ordering::Relaxed))
+    }
+
+    /// Whether the formats of a version may be written and sent.
+    #[inline]
+    pub fn has(&self, version: CellVersion) -> bool {
+        version <= self.active()
     }
 
     /// Records that the catalog has activated a version. The active version never decreases.

@@ -509,7 +509,7 @@ mod tests {
             Greeting::Revoked(Revocation::Host(HostId(3))),
             Greeting::Revoked(Revocation::Key(PeerKey([4; 16]))),
         ];
-        golden::check_values("greetings", skein_model::CellVersion::CURRENT, &greetings, |it| {
+        golden::check_values("greetings", skein_model::CellVersion::FIRST, &greetings, |it| {
             it.encode().into()
         });
     }

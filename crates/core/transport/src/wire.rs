@@ -411,7 +411,7 @@ mod tests {
 
     #[test]
     fn golden_frames() {
-        golden::check_values("frames", skein_model::CellVersion::CURRENT, &frames(), |frame| {
+        golden::check_values("frames", skein_model::CellVersion::FIRST, &frames(), |frame| {
             let mut bytes = BytesMut::new();
             frame.encode(&mut bytes, true);
             bytes.freeze()

@@ -213,7 +213,7 @@ async fn ask_server(view: &View<'_>, host: HostId, body: Bytes, deadline: Instan
 #[cfg(test)]
 skein_testkit::golden_layout!(
     golden_admin_json,
-    skein_model::CellVersion::CURRENT,
+    skein_model::CellVersion::FIRST,
     Relayed,
     RelayedProblem,
     monitor::stats::PeerStats,

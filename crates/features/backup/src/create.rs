@@ -557,4 +557,4 @@ impl Runs<'_> {
 }
 
 #[cfg(test)]
-skein_testkit::golden_layout!(golden_backup_checkpoint, skein_model::CellVersion::CURRENT, Checkpoint);
+skein_testkit::golden_layout!(golden_backup_checkpoint, skein_model::CellVersion::FIRST, Checkpoint);

@@ -167,4 +167,4 @@ impl Job for WatchBackups {
 }
 
 #[cfg(test)]
-skein_testkit::golden_layout!(golden_backup_status, skein_model::CellVersion::CURRENT, BackupStatus);
+skein_testkit::golden_layout!(golden_backup_status, skein_model::CellVersion::FIRST, BackupStatus);

@@ -187,4 +187,4 @@ impl Job for CreateSpaces {
 }
 
 #[cfg(test)]
-skein_testkit::golden_layout!(golden_etcd_messages, skein_model::CellVersion::CURRENT, Layout, Requester);
+skein_testkit::golden_layout!(golden_etcd_messages, skein_model::CellVersion::FIRST, Layout, Requester);

@@ -2,6 +2,9 @@
 //!
 //! Each file in `crates/testing/testkit/golden` is named after an encoding and its format number.
 //! `SKEIN_GOLDEN=record` creates the files of new formats, but never overwrites a file.
+//!
+//! An enum may gain variants at its end without a new format number, if a version gate guards them.
+//! A second file, whose name ends with `+` and the cell version, then has the extended layout.
 
 mod layout;
 
@@ -34,7 +37,13 @@ macro_rules! golden_layout {
 
 /// Compares text with a golden file.
 pub fn check_text(name: &str, format: impl Display, text: &str) {
-    let (path, golden) = read_or_record(name, format, || text.to_owned());
+    let (path, golden) = read_or_record(name, &format, || text.to_owned());
+    let lines = BTreeSet::from_iter(text.lines());
+    if golden == text || !golden.lines().all(|line| lines.contains(line)) {
+        return compare(&path, &golden, text);
+    }
+    let version = concat!(env!("CARGO_PKG_VERSION_MAJOR"), ".", env!("CARGO_PKG_VERSION_MINOR"));
+    let (path, golden) = read_or_record(name, format!("{format}+{version}"), || text.to_owned());
     compare(&path, &golden, text);
 }
 

@@ -406,6 +406,18 @@ pub fn explain(kind: AlertKind) -> (&'static str, &'static str) {
             "rows have timestamps in the future, because a clock was ahead",
             "correct the clock, then run `skein rewind --expired`",
         ),
+        AlertKind::ClockStepped => (
+            "the wall clocks have stepped, and the cell time has not followed them",
+            "correct the clocks; if they are right, run `skein clock accept`",
+        ),
+        AlertKind::RetentionShortened => (
+            "a disk is nearly full, so tables with the default retention keep less history",
+            "free or add disk space; set `retain` on the tables whose history you need",
+        ),
+        AlertKind::ZoneAtRisk => (
+            "a cohort has more replicas in one zone than necessary",
+            "run `skein atlas balance`, or apply an atlas that spreads the replicas over the zones",
+        ),
         AlertKind::BackupLate => (
             "backups are failing, or are more than a minute behind",
             "check the alert for the backup target's response, and see the backup guide",

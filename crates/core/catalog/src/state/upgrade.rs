@@ -1,8 +1,6 @@
 //! The cell version, and the rules for raising it in two phases. See `docs/internals/upgrades.md`.
 
-use serde::de::{Error as _, SeqAccess, Visitor};
-use serde::{Deserialize, Deserializer, Serialize, Serializer};
-use skein_model::version::next;
+use serde::{Deserialize, Serialize};
 use skein_model::{CellVersion, HostId, StoreId};
 use std::collections::BTreeMap;
 
@@ -25,39 +23,6 @@ impl VersionRecord {
     /// The version that is being finalised, if any.
     pub fn finalizing(self) -> Option<CellVersion> {
         (self.active < self.required).then_some(self.required)
-    }
-}
-
-// The active version comes first, so the fields that follow can depend on it.
-impl Serialize for VersionRecord {
-    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
-        match next::is(self.active) {
-            true => (self.active, self.required, "a field of the next release").serialize(to),
-            false => (self.active, self.required).serialize(to),
-        }
-    }
-}
-
-impl<'de> Deserialize<'de> for VersionRecord {
-    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<VersionRecord, D::Error> {
-        struct Fields;
-        impl<'de> Visitor<'de> for Fields {
-            type Value = VersionRecord;
-
-            fn expecting(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-                f.write_str("a version record")
-            }
-
-            fn visit_seq<A: SeqAccess<'de>>(self, mut fields: A) -> Result<VersionRecord, A::Error> {
-                let mut field = |name| fields.next_element()?.ok_or_else(|| A::Error::missing_field(name));
-                let record = VersionRecord { active: field("active")?, required: field("required")? };
-                if next::is(record.active) {
-                    fields.next_element::<String>()?;
-                }
-                Ok(record)
-            }
-        }
-        from.deserialize_tuple(3, Fields)
     }
 }
 

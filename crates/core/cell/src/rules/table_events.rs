@@ -77,7 +77,7 @@ impl DroppedTable {
 #[cfg(test)]
 skein_testkit::golden_layout!(
     golden_system_rows,
-    skein_model::CellVersion::CURRENT,
+    skein_model::CellVersion::FIRST,
     DroppedTable,
     skein_model::TableConfig,
     skein_model::BulkDeletion,

@@ -86,4 +86,4 @@ impl Apps {
 }
 
 #[cfg(test)]
-skein_testkit::golden_layout!(golden_app_stopwatch, skein_model::CellVersion::CURRENT, Stopwatch);
+skein_testkit::golden_layout!(golden_app_stopwatch, skein_model::CellVersion::FIRST, Stopwatch);

@@ -226,7 +226,7 @@ impl Drop for BorrowedWorker {
 #[cfg(test)]
 skein_testkit::golden_layout!(
     golden_app_messages,
-    skein_model::CellVersion::CURRENT,
+    skein_model::CellVersion::FIRST,
     PeerRequest,
     Result<Called, AppError>,
     WorkerError,

@@ -305,7 +305,7 @@ impl Geo {
 #[cfg(test)]
 skein_testkit::golden_layout!(
     golden_replication_rows,
-    skein_model::CellVersion::CURRENT,
+    skein_model::CellVersion::FIRST,
     Arrived,
     crate::rules::full_sync::DivergentWriteRecord,
     RangeSync,

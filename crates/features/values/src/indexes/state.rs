@@ -153,4 +153,4 @@ impl TableIndexes {
 }
 
 #[cfg(test)]
-skein_testkit::golden_layout!(golden_index_state, skein_model::CellVersion::CURRENT, TableIndexes);
+skein_testkit::golden_layout!(golden_index_state, skein_model::CellVersion::FIRST, TableIndexes);

@@ -153,7 +153,7 @@ impl UploadRecord {
 }
 
 #[cfg(test)]
-skein_testkit::golden_layout!(golden_upload_record, skein_model::CellVersion::CURRENT, UploadRecord);
+skein_testkit::golden_layout!(golden_upload_record, skein_model::CellVersion::FIRST, UploadRecord);
 
 #[cfg(test)]
 mod tests {

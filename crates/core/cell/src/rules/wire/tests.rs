@@ -170,7 +170,7 @@ proptest! {
 #[test]
 fn golden_row_requests() {
     let encode = |request: &RowRequest| encode(request).unwrap();
-    let (format, requests) = (skein_model::CellVersion::CURRENT, wants().prop_map(|it| encode(&it)));
+    let (format, requests) = (skein_model::CellVersion::FIRST, wants().prop_map(|it| encode(&it)));
     golden::check_samples("row_requests", format, requests, |it| decode("request", &it), encode);
 }
 
@@ -179,7 +179,7 @@ fn golden_services() {
     use Service::*;
     let services =
         [Group, Rows, Catalog, Status, Closed, Reclaim, Mark, Relay, Apps, Recovery, ReadyToLead, Etcd];
-    let format = skein_model::CellVersion::CURRENT;
+    let format = skein_model::CellVersion::FIRST;
     golden::check_values("services", format, &services, |it| vec![*it as u8].into());
     let envelope = Envelope { group: RaftGroupId(1), from: StoreId(2), to: StoreId(3) };
     golden::check_values("envelope", format, &[envelope], |it| it.seal(b"body"));

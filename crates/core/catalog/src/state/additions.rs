@@ -1,0 +1,67 @@
+//! The parts of the catalog that cell version 0.9 lacks. They are encoded directly after the cell
+//! version, and only once a later version is active.
+
+use crate::state::upgrade::VersionRecord;
+use serde::de::{Error as _, SeqAccess, Visitor};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use skein_model::version::next;
+use skein_model::{CellVersion, HostId};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+/// What cell version 0.10 adds to the catalog. It keeps its default value until that version is
+/// active, so the commands that change it are gated.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Additions {
+    /// The failure zone of each peer that has one.
+    pub zones: BTreeMap<HostId, String>,
+}
+
+/// The start of an encoded catalog.
+pub(super) struct Head {
+    pub(super) version: VersionRecord,
+    pub(super) additions: Arc<Additions>,
+}
+
+impl Serialize for Head {
+    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
+        let VersionRecord { active, required } = self.version;
+        if active < CellVersion::V0_10 {
+            (active, required).serialize(to)
+        } else if next::is(active) {
+            (active, required, (&self.additions, "a field of the next release")).serialize(to)
+        } else {
+            (active, required, &self.additions).serialize(to)
+        }
+    }
+}
+
+impl<'de> Deserialize<'de> for Head {
+    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Head, D::Error> {
+        struct Fields;
+        impl<'de> Visitor<'de> for Fields {
+            type Value = Head;
+
+            fn expecting(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+                f.write_str("a version record")
+            }
+
+            fn visit_seq<A: SeqAccess<'de>>(self, mut fields: A) -> Result<Head, A::Error> {
+                let mut field = |name| fields.next_element()?.ok_or_else(|| A::Error::missing_field(name));
+                let version = VersionRecord { active: field("active")?, required: field("required")? };
+                let additions = if version.active < CellVersion::V0_10 {
+                    Some(Arc::default())
+                } else if next::is(version.active) {
+                    fields.next_element::<(_, String)>()?.map(|(additions, _)| additions)
+                } else {
+                    fields.next_element()?
+                };
+                Ok(Head { version, additions: additions.ok_or_else(|| A::Error::missing_field("additions"))? })
+            }
+        }
+        from.deserialize_tuple(3, Fields)
+    }
+}
+
+#[cfg(test)]
+skein_testkit::golden_layout!(golden_catalog_additions, CellVersion::V0_10, Additions);

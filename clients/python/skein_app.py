@@ -13,7 +13,8 @@
     app.serve("http://localhost:9990")
 
 A value is JSON or `bytes`. Bytes of a type `text/*` arrive as `str`. Bytes within JSON become
-base64. `docs/WORKERS.md` describes the protocol.
+base64, and a `datetime` becomes the same text as in `skeindb`. A long number that was read keeps
+its digits when it is written back. `docs/WORKERS.md` describes the protocol.
 """
 
 from __future__ import annotations
@@ -25,6 +26,7 @@ import contextvars
 import functools
 import http.client
 import inspect
+import itertools
 import json
 import logging
 import math
@@ -34,14 +36,16 @@ import random
 import selectors
 import socket
 import ssl
+import sys
 import threading
 import time
 import traceback
 import urllib.parse
 import zlib
-from collections.abc import AsyncIterator, Callable, Mapping, Sequence
-from dataclasses import dataclass
-from datetime import datetime
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from dataclasses import dataclass, field
+from datetime import datetime, timezone
+from decimal import Decimal
 from typing import Any, NamedTuple, TypeVar, cast, overload
 
 __all__ = ["App", "Bytes", "Db", "Error", "Flow", "Refused", "Response", "Row", "StepFailed"]
@@ -54,9 +58,16 @@ _UNSET: Any = object()
 _PAUSE_SECONDS = 1.0
 # A peer responds to a poll for work within 30 s.
 _TIMEOUT_SECONDS = 90.0
+# The number of calls that a workflow waits for at once.
+_CALLS_MAX = 16
 
 _log = logging.getLogger("skein_app")
 _in_step = contextvars.ContextVar("skein_app.in_step", default=False)
+_in_workflow = contextvars.ContextVar("skein_app.in_workflow", default=False)
+# The timers that a task has set, or has inherited: those of the `timeout` blocks around it.
+_deadlines: contextvars.ContextVar[tuple[_Operation, ...]] = contextvars.ContextVar(
+    "skein_app.deadlines", default=()
+)
 
 
 class Refused(Exception):
@@ -133,10 +144,70 @@ def _plain(value: object) -> object:
         return base64.b64encode(value).decode()
     if isinstance(value, Response):
         return vars(value)
-    raise TypeError(f"a value must be JSON or bytes, not {type(value).__name__}")
+    if isinstance(value, datetime):
+        utc = value if value.utcoffset() is None else value.astimezone(timezone.utc)
+        if getattr(utc, "nanosecond", 0) or not 1 <= utc.year <= 9999:
+            raise TypeError(f"{value} must have whole microseconds and a four-digit year")
+        return utc.isoformat(timespec="microseconds").replace("+00:00", "Z")
+    raise TypeError(f"a value must be JSON, bytes or a datetime, not {type(value).__name__}")
 
 
-_json = json.JSONEncoder(separators=(",", ":"), allow_nan=False, default=_plain).encode
+# This file must work on its own, so it repeats the rules of `skeindb.core.exact_json`.
+class _ExactFloat(float):
+    """A number with more digits than a float has. `str` returns all of them."""
+
+    text: str
+
+    def __repr__(self) -> str:
+        return self.text
+
+
+def _float(text: str) -> float:
+    number = float(text)
+    with contextlib.suppress(ArithmeticError):
+        if repr(number) == text or Decimal(repr(number)) == Decimal(text):
+            return number
+    exact = _ExactFloat(number)
+    exact.text = text
+    return exact
+
+
+_SCALARS = frozenset({str, int, float, bool, type(None)})
+_decode = json.JSONDecoder(parse_float=_float).decode
+_encode = json.JSONEncoder(separators=(",", ":"), allow_nan=False, default=_plain).encode
+
+
+def _parse(text: str | bytes) -> Any:
+    return _decode(text if isinstance(text, str) else text.decode())
+
+
+def _is_rounded(value: Any) -> bool:
+    """Whether `_encode` would round a number. Rejects the keys that it would turn into strings."""
+    if isinstance(value, dict):
+        for name in value:
+            if not isinstance(name, str):
+                raise TypeError(f"the key {name!r} is not a string, and would be read back as one")
+        value = value.values()
+    elif isinstance(value, Response):
+        value = [value.body]
+    elif not isinstance(value, (list, tuple)):
+        return isinstance(value, _ExactFloat)
+    is_rounded = False
+    for it in value:
+        if type(it) not in _SCALARS:
+            is_rounded |= _is_rounded(it)
+    return is_rounded
+
+
+def _json(value: Any) -> str:
+    if not _is_rounded(value):
+        return _encode(value)
+    if isinstance(value, _ExactFloat):
+        return value.text
+    if isinstance(value, list | tuple):
+        return f"[{','.join(map(_json, value))}]"
+    members = (vars(value) if isinstance(value, Response) else value).items()
+    return "{" + ",".join(f"{_encode(name)}:{_json(it)}" for name, it in members) + "}"
 
 
 def _present(**members: object) -> _Message:
@@ -308,7 +379,7 @@ class _Attempt:
         try:
             response = self._connection.request("POST", "work", report, self.id)
             if response.status == 200:
-                message = json.loads(response.body)
+                message = _parse(response.body)
             else:
                 _log.warning("The peer dropped a call with status %s", response.problem())
         except (OSError, Error) as error:
@@ -329,11 +400,14 @@ class _Attempt:
         if isinstance(result, bytes | bytearray | memoryview):
             self.add("replies", _pack(result))
             result = None
-        self.outcome = _present(reply=json.loads(_json(result)))
+        self.outcome = _present(reply=_parse(_json(result)))
 
     def fail(self, error: BaseException) -> None:
         if self.outcome is not None:
             return
+        # A `TaskGroup` wraps the exceptions of its tasks.
+        while type(error).__name__ in ("ExceptionGroup", "BaseExceptionGroup"):
+            error = cast(Any, error).exceptions[0]
         error = self.misuse or error
         self._lists = {name: items for name, items in self._lists.items() if name == "log"}
         if isinstance(error, Refused):
@@ -545,37 +619,343 @@ def _recording_misuse(method: _Handler) -> _Handler:
     return cast(_Handler, functools.wraps(method)(wrapper))
 
 
-class Flow:
-    """A workflow. Each attempt must await the same operations in the same order.
+@dataclass(eq=False)
+class _Operation:
+    """A step, sleep, call or finish that a workflow awaits, or a timer of its event loop."""
 
-    Operations run one at a time, even under `asyncio.gather`. `time`, `key` and `caller` are as
-    in `Db`.
+    kind: str
+    question: Any
+    outcome: asyncio.Future[Any] | asyncio.TimerHandle
+    # Runs the function of a step, at most until a deadline.
+    run: Callable[[int | None], Awaitable[_Message]] | None = None
+    options: _Message = field(default_factory=dict)
+    # What a timer does when it fires, and after how many seconds.
+    callback: Callable[[], object] | None = None
+    seconds: float = 0
+    # When a sleep ends, or when a step is retried.
+    due: int | None = None
+    # The peer's number for a call or step that has started.
+    position: int | None = None
+    deadlines: tuple[_Operation, ...] = field(default_factory=lambda: _deadlines.get())
+    has_ended: bool = False
+
+    def is_wanted(self) -> bool:
+        return not (self.has_ended or self.outcome.cancelled())
+
+
+class _Task(asyncio.Task[Any]):
+    """A task of a workflow. Sets of tasks, as in `asyncio.wait`, have one order in all replays."""
+
+    def __init__(self, number: int, coroutine: Any, **options: Any) -> None:
+        self._number = number
+        self.was_awaited = False
+        super().__init__(coroutine, **options)
+
+    def __hash__(self) -> int:
+        return self._number
+
+    def add_done_callback(self, *arguments: Any, **options: Any) -> None:
+        self.was_awaited = True
+        super().add_done_callback(*arguments, **options)
+
+
+class _IdleSelector(selectors.DefaultSelector):
+    """Reports that the event loop has no code to run, which is when it is willing to wait."""
+
+    on_idle: asyncio.Future[None] | None = None
+
+    def select(self, timeout: float | None = None) -> Any:
+        if timeout != 0 and self.on_idle and not self.on_idle.done():
+            self.on_idle.set_result(None)
+            timeout = 0
+        return super().select(timeout)
+
+
+class _WorkflowLoop(asyncio.SelectorEventLoop):
+    """Runs the code outside steps deterministically: its timers are sleeps, and it does no I/O.
+
+    Within a step, this is an ordinary event loop.
     """
 
     def __init__(self, attempt: _Attempt) -> None:
-        self.time, self.key, self.caller = attempt.time, attempt.key, attempt.caller
+        self._idle_selector = _IdleSelector()
         self._attempt = attempt
-        self._lock = asyncio.Lock()
-        self._steps = 0
+        self._numbers = itertools.count()
+        self.pending: list[_Operation] = []
+        self.changed = asyncio.Event()
+        super().__init__(self._idle_selector)
 
-    async def _run(self, handler: Callable[..., Any], data: object) -> None:
+    def _is_replayed(self) -> bool:
+        return _in_workflow.get() and not _in_step.get() and self._attempt.outcome is None
+
+    def _reject(self, why: str) -> _Misuse:
+        self._attempt.misuse = error = _Misuse(why)
+        self.changed.set()
+        return error
+
+    def add(self, operation: _Operation) -> None:
+        self.pending.append(operation)
+        self.changed.set()
+
+    async def idle(self) -> None:
+        self._idle_selector.on_idle = self.create_future()
+        await self._idle_selector.on_idle
+
+    def time(self) -> float:
+        return 0.0 if self._is_replayed() else super().time()
+
+    def call_at(  # type: ignore[override]
+        self, when: float, callback: Any, *arguments: Any, context: Any = None
+    ) -> Any:
+        if not self._is_replayed() or when <= 0:
+            return super().call_at(when, callback, *arguments, context=context)
+        handle = asyncio.TimerHandle(when, callback, arguments, self, context)
+        if when < math.inf:
+            context = context or contextvars.copy_context()
+            fire = functools.partial(self.call_soon, callback, *arguments, context=context)
+            delay = f"{math.ceil(round(when * 1000, 6))}ms"
+            timer = _Operation("sleep", delay, handle, callback=fire, seconds=when, deadlines=())
+            self.add(timer)
+            _deadlines.set((*filter(_Operation.is_wanted, _deadlines.get()), timer))
+        return handle
+
+    def create_task(self, coro: Any, **options: Any) -> Any:
+        if not self._is_replayed():
+            return super().create_task(coro, **options)
+        for frame, _ in traceback.walk_stack(sys._getframe(1)):
+            if not frame.f_globals.get("__name__", "").startswith("asyncio."):
+                break
+            if frame.f_code.co_name in ("as_completed", "wait"):
+                coro.close()
+                raise self._reject(
+                    f"asyncio.{frame.f_code.co_name} starts coroutines in a random order, which "
+                    "cannot be replayed; pass it tasks from asyncio.create_task"
+                )
+        return _Task(next(self._numbers), coro, loop=self, **options)
+
+    def _check_in_step(self, what: str) -> None:
+        if self._is_replayed():
+            raise self._reject(f"a workflow can use {what} only within flow.step")
+
+    def run_in_executor(self, *arguments: Any) -> Any:  # type: ignore[override]
+        self._check_in_step("threads and the network")
+        return super().run_in_executor(*arguments)
+
+    def sock_connect(self, *arguments: Any) -> Any:
+        self._check_in_step("the network")
+        return super().sock_connect(*arguments)
+
+    def subprocess_exec(self, *arguments: Any, **options: Any) -> Any:
+        self._check_in_step("processes")
+        return super().subprocess_exec(*arguments, **options)
+
+    def subprocess_shell(self, *arguments: Any, **options: Any) -> Any:
+        self._check_in_step("processes")
+        return super().subprocess_shell(*arguments, **options)
+
+    def shut_down(self) -> None:
+        """Cleans up as `asyncio.run` does."""
+        with contextlib.closing(self):
+            if tasks := asyncio.all_tasks(self):
+                for task in tasks:
+                    task.cancel()
+                self.run_until_complete(asyncio.gather(*tasks, return_exceptions=True))
+            self.run_until_complete(self.shutdown_asyncgens())
+            self.run_until_complete(self.shutdown_default_executor())
+
+
+class _Scheduler:
+    """Advances one operation whenever no code can run; see `docs/WORKERS.md`.
+
+    Each decision depends only on the code and on recorded responses, so a replay repeats it.
+    """
+
+    def __init__(self, attempt: _Attempt, loop: _WorkflowLoop) -> None:
+        self._attempt = attempt
+        self._loop = loop
+        self._clock = 0
+        self._is_concurrent = False
+
+    async def run(self, workflow: Callable[[], Awaitable[Any]]) -> None:
+        loop, context = self._loop, contextvars.copy_context()
+        context.run(_in_workflow.set, True)
+        main = context.run(loop.create_task, self._guarded(workflow))
+        main.add_done_callback(lambda _: loop.changed.set())
+        while not await self._once_idle(main.done):
+            if not await self._advance():
+                loop.changed.clear()
+                await loop.changed.wait()
+        # The losers of a race are cancelled. The steps of tasks that nothing has awaited still run.
+        for task in sorted(asyncio.all_tasks(), key=hash):
+            if isinstance(task, _Task) and task.was_awaited:
+                task.cancel()
+        while await self._once_idle(self._has_work):
+            await self._advance()
+        self._attempt.succeed(main.result())
+
+    async def _guarded(self, workflow: Callable[[], Awaitable[Any]]) -> Any:
         try:
-            result = await handler(data, self)
-            async with self._turn():
-                self._attempt.succeed(result)
+            return await workflow()
         except BaseException as error:
-            # This comes before asyncio cancels the other tasks, which would hide the cause.
             self._attempt.fail(error)
 
-    @contextlib.asynccontextmanager
-    async def _turn(self) -> AsyncIterator[None]:
+    async def _once_idle(self, condition: Callable[[], bool]) -> bool:
+        await self._loop.idle()
+        self._attempt.check()
+        return condition()
+
+    def _has_work(self) -> bool:
+        return any(it.is_wanted() and it.kind != "sleep" for it in self._loop.pending)
+
+    async def _advance(self) -> bool:
+        """Returns whether there was an operation to advance."""
+        pending = self._loop.pending
+        # A sequential history has the cancelled operations too, but no timers of the event loop.
+        pending[:] = [
+            it
+            for it in pending
+            if it.is_wanted() or not (it.has_ended or it.callback or self._is_concurrent)
+        ]
+        if not pending:
+            return False
+        first = pending[0]
+        is_plain = first.due is None and first.position is None and not first.callback
+        if len(pending) == 1 and first.is_wanted() and is_plain:
+            await self._run(first)
+        elif self._start_timers():
+            await self._run_concurrently([it for it in pending if it.is_wanted()])
+        elif oldest := next((it for it in pending if not it.callback), None):
+            await self._run(oldest)
+        else:
+            timer = min(pending, key=lambda it: it.seconds)
+            await asyncio.sleep(timer.seconds)
+            await self._end(timer, {})
+        return True
+
+    def _start_timers(self) -> bool:
+        """Returns false if the peer runs this workflow's operations one at a time."""
+        wanted = filter(_Operation.is_wanted, self._loop.pending)
+        sleeps = [it for it in wanted if it.kind == "sleep" and it.due is None]
+        if sleeps or not self._is_concurrent:
+            response = self._attempt.ask("timers", [it.question for it in sleeps])
+            if "due" not in response:
+                return False
+            for sleep, due in zip(sleeps, response["due"], strict=True):
+                sleep.due = due
+        self._is_concurrent = True
+        return True
+
+    async def _run_concurrently(self, wanted: list[_Operation]) -> None:
+        timers = [it for it in wanted if it.due is not None]
+        timer = min(timers, key=lambda it: it.due or 0, default=None)
+        if timer and (timer.due or 0) <= self._clock:
+            timer.due = None
+            if timer.kind == "sleep":
+                await self._end(timer, {})
+            return
+        calls = {it.position: it for it in wanted if it.kind == "call" and it.position is not None}
+        ready = (it for it in wanted if it.due is None and it.position not in calls)
+        chosen = next((it for it in ready if it.kind != "call" or len(calls) < _CALLS_MAX), None)
+        wait = _present(until=timer and timer.due, calls=list(calls) or None)
+        if chosen and chosen.kind == "finish":
+            return await self._run(chosen)
+        if chosen:
+            limits = [it.due for it in chosen.deadlines if it.is_wanted() and it.due]
+            deadline = min(limits, default=None) if chosen.kind == "step" else None
+            wait |= _present(resume=chosen.position, deadline=deadline)
+            response = self._attempt.ask(chosen.kind, chosen.question, **chosen.options, wait=wait)
+        elif wait:
+            response = self._attempt.ask("wait", wait)
+        else:
+            return
+        if "now" in response:
+            self._clock = response["now"]
+        elif "call" in response:
+            call = calls[response["call"]]
+            await (self._run(call) if response.get("failed") else self._end(call, response))
+        elif chosen and "pending" in response:
+            chosen.position = response["pending"]
+        elif chosen and "resume" in response:
+            chosen.position, chosen.due = response["resume"], response["at"]
+        elif chosen:
+            await self._end(chosen, response, wait.get("deadline"))
+
+    async def _run(self, operation: _Operation) -> None:
+        """Runs an operation to its end, without any other in between."""
+        try:
+            for reply in operation.options.pop("replies", ()):
+                self._attempt.add("replies", reply)
+            response = self._attempt.ask(operation.kind, operation.question, **operation.options)
+        except Error as error:
+            response = {"raised": error}
+        await self._end(operation, response)
+
+    async def _end(self, it: _Operation, response: _Message, deadline: int | None = None) -> None:
+        it.has_ended = True
+        if isinstance(it.outcome, asyncio.TimerHandle):
+            assert it.callback
+            it.callback()
+            return
+        if it.run and not {"done", "error", "raised"} & response.keys():
+            response = await it.run(deadline)
+        if not it.outcome.cancelled():
+            it.outcome.set_result(response)
+
+
+class Flow:
+    """A workflow. Each attempt must await the same operations in the same order.
+
+    Operations may overlap, through asyncio's tasks, `gather`, `wait`, `timeout` and the like, but
+    the functions of steps take turns. `time`, `key` and `caller` are as in `Db`.
+    """
+
+    def __init__(self, attempt: _Attempt, loop: _WorkflowLoop) -> None:
+        self.time, self.key, self.caller = attempt.time, attempt.key, attempt.caller
+        self._attempt = attempt
+        self._loop = loop
+        self._steps = 0
+
+    @classmethod
+    def _run(cls, attempt: _Attempt, handler: Callable[..., Any], data: object) -> None:
+        loop = _WorkflowLoop(attempt)
+        try:
+            flow = cls(attempt, loop)
+            loop.run_until_complete(_Scheduler(attempt, loop).run(lambda: handler(data, flow)))
+        except BaseException as error:
+            # This comes before the other tasks are cancelled, which would hide the cause.
+            attempt.fail(error)
+        finally:
+            loop.shut_down()
+
+    async def _operation(self, kind: str, question: object, **details: Any) -> _Message:
         if _in_step.get():
             raise _Misuse("within a step, only flow.fetch, flow.secret and flow.log are allowed")
-        async with self._lock:
-            # A skipped step must let other tasks queue up, as a step that waits does. Otherwise the
-            # branches of a `gather` would run in a different order when the workflow is replayed.
-            await asyncio.sleep(0)
-            yield
+        self._attempt.check()
+        outcome: asyncio.Future[_Message] = self._loop.create_future()
+        # The handler may modify the data before the operation's turn.
+        self._loop.add(_Operation(kind, _parse(_json(question)), outcome, **details))
+        if "raised" in (response := await outcome):
+            raise response["raised"]
+        return response
+
+    async def _attempt_step(self, function: Callable[[], Any], deadline: int | None) -> _Message:
+        """Runs a step's function once, and commits its result. A failure ends the attempt."""
+        try:
+            result = function()
+            if inspect.isawaitable(result):
+                task = asyncio.ensure_future(result)
+                left = None if deadline is None else deadline / 1e6 - time.time()
+                if not (await asyncio.wait([task], timeout=left))[0]:
+                    raise TimeoutError("a timeout around the step has interrupted it")
+                result = task.result()
+            stored: _Message = {} if result is None else _parse(_json(_pack(result)))
+            self._attempt.ask("done", stored)
+            return stored
+        except BaseException as error:
+            self._attempt.fail(error)
+            raise _Over from None
+        finally:
+            self._attempt.fetch_failed = False
 
     @_recording_misuse
     async def step(
@@ -594,30 +974,20 @@ class Flow:
         `StepFailed` after `attempts` failures (8), or `Refused` as soon as `function` raises it.
         """
         retry = _present(attempts=attempts, delay=delay, maxDelay=max_delay)
-        async with self._turn():
-            self._steps += 1
-            response = self._attempt.ask("step", name, retry=retry or None)
-            if "error" in response:
-                detail, status = response["error"], response.get("status")
-                if status:
-                    raise Refused(status, detail, response.get("index"))
-                raise StepFailed(detail, name)
-            if response.get("done"):
-                return _unpack(response)
-            outside = _in_step.set(True)
-            try:
-                result = function()
-                if inspect.isawaitable(result):
-                    result = await result
-                stored = {} if result is None else json.loads(_json(_pack(result)))
-                self._attempt.ask("done", stored)
-                return _unpack(stored)
-            except BaseException as error:
-                self._attempt.fail(error)
-                raise _Over from None
-            finally:
-                _in_step.reset(outside)
-                self._attempt.fetch_failed = False
+        context = contextvars.copy_context()
+        context.run(_in_step.set, True)
+
+        def run(deadline: int | None) -> Awaitable[_Message]:
+            return context.run(asyncio.create_task, self._attempt_step(function, deadline))
+
+        self._steps += 1
+        response = await self._operation("step", name, run=run, options={"retry": retry or None})
+        if "error" in response:
+            detail, status = response["error"], response.get("status")
+            if status:
+                raise Refused(status, detail, response.get("index"))
+            raise StepFailed(detail, name)
+        return _unpack(response)
 
     @_recording_misuse
     async def transaction(
@@ -629,7 +999,8 @@ class Flow:
         them fails workflows that have already completed the step.
         """
         name = name or f"transaction {_fingerprint(function)}"
-        return await self.step(name, lambda: Db(self._attempt, self._steps)._run(function), **retry)
+        number = self._steps + 1
+        return await self.step(name, lambda: Db(self._attempt, number)._run(function), **retry)
 
     @_recording_misuse
     def secret(self, name: str) -> str:
@@ -671,24 +1042,20 @@ class Flow:
 
         Raises `Error` with a `status` if that call fails.
         """
-        async with self._turn():
-            response = self._attempt.ask("call", _addressed(name, data, key, content_type))
+        response = await self._operation("call", _addressed(name, data, key, content_type))
         replies = [_unpack(reply) for reply in response["replies"]]
         return replies if len(replies) > 1 else next(iter(replies), None)
 
     @_recording_misuse
     async def sleep(self, duration: str) -> None:
         """Sleeps for a duration such as "3d", without holding a worker."""
-        async with self._turn():
-            self._attempt.ask("sleep", duration)
+        await self._operation("sleep", duration)
 
     @_recording_misuse
     async def finish(self, reply: object = None, *, content_type: str | None = None) -> None:
         """Responds to the caller while the workflow continues."""
-        async with self._turn():
-            if reply is not None:
-                self._attempt.add("replies", _pack(reply, content_type))
-            self._attempt.ask("finish", True)
+        replies = [] if reply is None else [_parse(_json(_pack(reply, content_type)))]
+        await self._operation("finish", True, options={"replies": replies})
 
     def log(self, *values: object) -> None:
         """Adds a line to `skein app log`."""
@@ -814,7 +1181,7 @@ class App:
                 raise LookupError(f"this worker has no handler {call.headers['Handler']}")
             data = _data(call)
             if inspect.iscoroutinefunction(handler):
-                asyncio.run(Flow(attempt)._run(handler, data))
+                Flow._run(attempt, handler, data)
             else:
                 attempt.succeed(Db(attempt, 0)._run(lambda db: handler(data, db)))
         except BaseException as error:
@@ -826,4 +1193,4 @@ def _data(call: _HttpResponse) -> Any:
     is_json = call.headers.get_content_type().endswith(("/json", "+json"))
     if not call.body and (is_json or content_type is None):
         return None
-    return json.loads(call.body) if is_json else _text_or_bytes(call.body, content_type)
+    return _parse(call.body) if is_json else _text_or_bytes(call.body, content_type)

@@ -4,6 +4,7 @@
 """
 
 from .core.batch import Batch
+from .core.exact_json import ExactFloat
 from .core.values import (
     Blob,
     Change,
@@ -59,6 +60,7 @@ __all__ = [
     "Download",
     "Duplicate",
     "Error",
+    "ExactFloat",
     "HistoryGone",
     "IndexNotReady",
     "Invalid",

@@ -5,7 +5,8 @@ from __future__ import annotations
 import asyncio
 import os
 from collections import deque
-from collections.abc import Awaitable
+from collections.abc import AsyncGenerator, Awaitable
+from contextlib import suppress
 from time import monotonic
 from typing import TypeVar, cast
 
@@ -20,7 +21,7 @@ _SHIELDED: set[asyncio.Future[None]] = set()
 _PIECES_MAX = 4
 
 # A forked process shares the parent's selector. Closing a transport would remove it from there.
-_INHERITED: list[asyncio.Transport] = []
+_INHERITED: list[_Connection] = []
 
 
 class _Connection(asyncio.Protocol):
@@ -32,6 +33,7 @@ class _Connection(asyncio.Protocol):
         self._pieces: deque[bytes] = deque()
         self._ended = False
         self._waiter: asyncio.Future[None] | None = None
+        self._guard: AsyncGenerator[None, None] | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast(asyncio.Transport, transport)
@@ -45,12 +47,30 @@ class _Connection(asyncio.Protocol):
     def connection_lost(self, exc: Exception | None) -> None:
         self._ended = True
         self._wake()
+        if self._guard:
+            # Otherwise the garbage collector would start a task to close it.
+            with suppress(StopIteration):
+                self._guard.aclose().send(None)
 
     def _wake(self) -> None:
         if self._waiter and not self._waiter.done():
             self._waiter.set_result(None)
 
+    async def end_with_loop(self) -> None:
+        """A loop's only hook for its shutdown is that it closes its asynchronous generators."""
+
+        async def guard(transport: asyncio.Transport) -> AsyncGenerator[None, None]:
+            try:
+                yield
+            finally:
+                transport.abort()
+
+        self._guard = guard(self.transport)
+        await anext(self._guard)
+
     async def receive(self, until: float) -> bytes:
+        if self._loop is not asyncio.get_running_loop():
+            raise ConnectionError("the connection belongs to another event loop")
         if not self._pieces and not self._ended:
             self._waiter = self._loop.create_future()
             timer = self._loop.call_later(until - monotonic(), self._wake)
@@ -61,10 +81,13 @@ class _Connection(asyncio.Protocol):
         if not self._pieces:
             if self._ended:
                 return b""
-            raise TimeoutError
+            raise ConnectionError("timed out")
         if len(self._pieces) == _PIECES_MAX:
             self.transport.resume_reading()
         return self._pieces.popleft()
+
+    def is_foreign(self) -> bool:
+        return self._loop is not asyncio.get_running_loop() and not self._loop.is_closed()
 
     def is_idle(self) -> bool:
         is_quiet = not self._pieces and not self.transport.is_closing()
@@ -72,9 +95,11 @@ class _Connection(asyncio.Protocol):
 
     def close(self) -> None:
         if self._process != os.getpid():
-            _INHERITED.append(self.transport)
-        elif not self._loop.is_closed():
-            self.transport.abort()
+            _INHERITED.append(self)
+        else:
+            # The loop may run in another thread, or may have been closed.
+            with suppress(RuntimeError):
+                self._loop.call_soon_threadsafe(self.transport.abort)
 
 
 async def _connect(to: Connect) -> _Connection:
@@ -82,9 +107,11 @@ async def _connect(to: Connect) -> _Connection:
         _Connection, to.host, to.port, ssl=to.tls
     )
     try:
-        return (await asyncio.wait_for(opening, to.until - monotonic()))[1]
-    except asyncio.TimeoutError:
-        raise TimeoutError from None
+        _, connection = await asyncio.wait_for(opening, to.until - monotonic())
+    except (OSError, asyncio.TimeoutError) as why:
+        raise ConnectionError(str(why) or "timed out") from None
+    await connection.end_with_loop()
+    return connection
 
 
 async def perform(steps: Steps[T]) -> T:
@@ -102,7 +129,7 @@ async def perform(steps: Steps[T]) -> T:
                     result = await _connect(effect)
                 else:
                     await asyncio.sleep(effect.seconds)
-            except OSError as why:
+            except ConnectionError as why:
                 result = why
             effect = steps.throw(result) if isinstance(result, OSError) else steps.send(result)
     except StopIteration as end:

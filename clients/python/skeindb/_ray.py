@@ -7,7 +7,7 @@ from functools import partial
 from typing import Any
 
 import ray.data
-from ray.data.block import Block, BlockAccessor, BlockMetadata
+from ray.data.block import Block, BlockMetadata
 
 from . import frames
 from .engines import WriteJob
@@ -45,7 +45,7 @@ class SkeinDatasink(ray.data.Datasink):
         self.rows = 0
 
     def write(self, blocks: Iterable[Block], ctx: object) -> int:
-        return self._job.write(BlockAccessor.for_block(it).to_arrow() for it in blocks)
+        return self._job.write(blocks)
 
     def on_write_complete(self, write_result: Any) -> None:
         self.rows = sum(map(int, write_result.write_returns))

@@ -1,5 +1,7 @@
 """The asyncio client, with awaitable versions of the blocking client's methods.
 
+Threads and event loops may share a client. Each loop gets its own connections.
+
 A cancelled write may still commit. Pass your own transaction ID to check its outcome later.
 """
 
@@ -126,7 +128,8 @@ class Client:
         loop = asyncio.get_running_loop()
         turns = self._turns.get(loop)
         if turns is None:
-            self._turns.clear()
+            for other in [it for it in self._turns.copy() if it.is_closed()]:
+                self._turns.pop(other, None)
             turns = self._turns[loop] = asyncio.Semaphore(IDLE_MAX)
         try:
             turn = turns.acquire()
@@ -414,6 +417,9 @@ class Table(TypedTable[V]):
         call may have written some of them. Repeating the call is safe, and with the same `job`, it
         skips the batches that have committed. A job must write each key only once. The timeout
         applies to each batch.
+
+        A cell that equals the stored field keeps its stored form, and a null adds no field to an
+        existing row.
         """
         from . import frames
 
@@ -571,7 +577,6 @@ class Lock:
         """The fencing token. Every later holder has a greater token."""
         self._table = table
         self._lease = lease
-        self._mutex = asyncio.Lock()
 
     async def __aenter__(self) -> Lock:
         return self
@@ -590,13 +595,11 @@ class Lock:
 
     async def renew(self) -> None:
         """Restarts the TTL, or raises `LockLost`."""
-        async with self._mutex:
-            await self._table._client._do(self._lease.renew)
+        await self._table._client._do(self._lease.renew)
 
     async def release(self) -> None:
-        """Releases the lock, or raises `LockLost`. Releasing it again has no effect."""
-        async with self._mutex:
-            await self._table._client._do(self._lease.release)
+        """Releases the lock, or raises `LockLost`. A repeat or a forked child has no effect."""
+        await self._table._client._do(self._lease.release)
 
 
 class _Rows(ABC, Generic[V]):
@@ -700,16 +703,18 @@ class Watch(Generic[V]):
         self.close()
 
     def close(self) -> None:
-        """Closes the connection."""
+        """Ends the watch, also for other threads or tasks that are iterating over it."""
         self._watcher.close()
 
     def __aiter__(self) -> Watch[V]:
         return self
 
     async def __anext__(self) -> Change[V | None]:
-        return await perform(self._watcher.change())
+        if change := await perform(self._watcher.change()):
+            return change
+        raise StopAsyncIteration
 
     async def batches(self) -> AsyncIterator[Changes[V | None]]:
         """Yields batches of whole transactions, or an empty batch about once a second if idle."""
-        while True:
-            yield await perform(self._watcher.batch())
+        while batch := await perform(self._watcher.batch()):
+            yield batch

@@ -8,7 +8,6 @@ value has already been written or the row is in conflict.
 
 from __future__ import annotations
 
-import json
 import sys
 from collections.abc import Iterable
 from contextlib import suppress
@@ -17,6 +16,7 @@ from typing import Any
 
 from . import frames
 from .core import bulk, rows
+from .core.exact_json import from_json
 from .core.values import (
     Expires,
     TableName,
@@ -36,7 +36,7 @@ Offset = dict[str, Any]
 
 def _writes(op: bytes, value: object) -> bool:
     """Whether an operation writes this value. Encodings are compared, because `True == 1`."""
-    it = json.loads(op)
+    it = from_json(op.decode())
     own = encode(it["value"]) if "value" in it else blob_of({"value": it})
     try:
         return own == encode(value)
@@ -63,7 +63,7 @@ class WriteJob:
         self._settings = client._peers.worker_settings(client._timeout)
 
     def check_columns(self, empty_frame: object) -> None:
-        list(frames.rows_of(empty_frame, self._key, self._value))
+        frames.batches_of(self._table, empty_frame, self._key, self._value, None, None)
 
     def run(self, frame: Any) -> int:
         """Runs the job on Dask or Ray."""
@@ -87,6 +87,8 @@ class WriteJob:
                 for batch in frames.batches_of(
                     self._table, block, self._key, self._value, self._expires, None
                 ):
+                    # Every attempt compares with the same snapshot, and so writes the same text.
+                    batch = client._do(bulk.respelled, batch, self._started)
                     try:
                         client._do(bulk.write, batch.unless_changed(self._started), None)
                     except Stale:
@@ -131,7 +133,8 @@ class WriteJob:
                 raise WriteConflict(key_text(key))
             # The old value has merely expired, which must not prevent the job from replacing it.
             with suppress(Stale):
-                client._do(bulk.write, bulk.EncodedBatch([op], [key]).unless_changed(now), None)
+                batch = bulk.EncodedBatch(self._table, [op], [key])
+                client._do(bulk.write, batch.unless_changed(now), None)
                 return
             now = self._now(client)
         raise Contention(_TRIES)

@@ -8,7 +8,7 @@ which `write_frame` reverses. The argument `values` changes the columns:
 | `values` | columns |
 | --- | --- |
 | `None` | inferred from all rows; for streams, Dask, Ray and Spark, from the first rows |
-| a `pyarrow.Schema` | these fields; others are left out |
+| a `pyarrow.Schema` or `polars.Schema` | these fields, with these types; others are left out |
 | a `pyarrow.DataType` | `value`, of this type |
 | `"json"` | `value` with the JSON text, for values that have no common type |
 | `"bytes"` | `value` with the stored bytes, and `content_type` |
@@ -18,7 +18,6 @@ from __future__ import annotations
 
 import os
 import re
-import sys
 from collections import deque
 from collections.abc import Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -33,18 +32,24 @@ try:
 except ImportError as why:
     raise ImportError("data frames require pyarrow: pip install 'skeindb[arrow]'") from why
 
+from . import frame_columns, frame_spelling, frame_types
 from .core import bulk, streams
+from .core.models import MISMATCH
 from .core.rows import value_text
 from .core.streams import Query
 from .core.values import JSON, Expires, Key, Large, TableName, blob_of, key_bytes, version_of
 from .errors import Decode, Invalid
+from .frame_columns import Column
 
 if TYPE_CHECKING:
+    import polars
+
     from .sync import Part, Scan
 
-Values: TypeAlias = "pa.Schema | pa.DataType | Literal['json', 'bytes'] | None"
+Values: TypeAlias = "pa.Schema | polars.Schema | pa.DataType | Literal['json', 'bytes'] | None"
 
 BLOCK_BYTES = 1 << 20
+_CONVERTED_ROWS = 4096
 
 # Names that look escaped are escaped again, so that the mapping is reversible.
 _RESERVED = re.compile(r"(value\.)*(key|time|author|deleted)")
@@ -94,6 +99,33 @@ def _inferred(lines: bytes) -> pa.Table:
     return pa.table(columns)
 
 
+def _checked(type: pa.DataType) -> pa.DataType:
+    if (rejected := frame_types.rejected_type(type)) is not None:
+        raise Invalid("values", f"the type {rejected} cannot be read from JSON")
+    return type
+
+
+def _typed(lines: bytes, type: pa.DataType) -> pa.Table:
+    parsed = frame_types.parsed_type(type)
+    try:
+        if parsed is not None:
+            table = _read(lines, [*_HEAD, ("value", parsed)], "ignore")
+            _check_json(table)
+            return table.set_column(len(_HEAD), "value", table["value"].cast(type))
+        table = _read(lines, _HEAD, "ignore")
+        if not frame_types.is_bytes(type):
+            _check_json(table)
+        values = [version_of(row, False).value for row in streams.objects(lines)]
+        return table.append_column("value", frame_types.array(values, type))
+    except (pa.ArrowException, *MISMATCH) as why:
+        raise Decode(f"the values do not fit the declared type {type}: {why}") from None
+
+
+def _check_json(table: pa.Table) -> None:
+    if table["encoded"].null_count < len(table):
+        raise Decode('some values are not JSON; read them with values="bytes"')
+
+
 @dataclass(frozen=True)
 class Layout:
     """How lines become columns."""
@@ -110,10 +142,10 @@ class Layout:
     @staticmethod
     def of(query: Query, values: Values) -> Layout:
         deletions = query.pick != "latest"
-        if isinstance(values, pa.Schema):
-            return Layout(deletions, type=pa.struct(values))
         if isinstance(values, pa.DataType):
-            return Layout(deletions, type=values)
+            return Layout(deletions, type=_checked(values))
+        if hasattr(values, "__arrow_c_schema__"):
+            return Layout(deletions, type=_checked(pa.struct(pa.schema(values))))
         if values not in (None, "json", "bytes"):
             raise Decode(f"invalid `values` argument {values!r}; {_ADVICE}")
         return Layout(deletions, text=values)
@@ -135,11 +167,8 @@ class Layout:
         if self.text:
             return self._unparsed(_read(lines, _HEAD, "ignore"), lines)
         if self.type is not None:
-            table = _read(lines, [*_HEAD, ("value", self.type)], "ignore")
-        else:
-            table = _inferred(lines)
-        if table["encoded"].null_count < len(table):
-            raise Decode('some values are not JSON; read them with values="bytes"')
+            return _typed(lines, self.type)
+        _check_json(table := _inferred(lines))
         return table
 
     def _unparsed(self, table: pa.Table, lines: bytes) -> pa.Table:
@@ -189,15 +218,22 @@ class Layout:
         value = table["value"]
         if self.deletions:
             columns["deleted"] = pyarrow.compute.and_(value.is_null(), table["exists"].is_null())
+        metadata = {}
         if pa.types.is_struct(value.type):
-            names = [field.name for field in value.type]
-            for name, column in zip(names, value.flatten(), strict=True):
-                columns[f"value.{name}" if _RESERVED.fullmatch(name) else name] = column
+            for field, column in zip(value.type, value.flatten(), strict=True):
+                if pa.types.is_run_end_encoded(field.type):
+                    # Flattening has added a null bitmap, which this type cannot have.
+                    chunks = [it.field(field.name) for it in value.chunks]
+                    column = pa.chunked_array(chunks, field.type)
+                name = f"value.{field.name}" if _RESERVED.fullmatch(field.name) else field.name
+                # Polars keeps the categories of an Enum there.
+                columns[name], metadata[name] = column, field.metadata
         else:
             columns["value"] = value
         if self.text == "bytes":
             columns["content_type"] = table["content_type"]
-        return pa.table(columns)
+        fields = [pa.field(name, it.type, True, metadata.get(name)) for name, it in columns.items()]
+        return pa.table(columns, pa.schema(fields))
 
 
 class Collector:
@@ -253,9 +289,10 @@ def declared(schema: pa.Schema, text: str | None) -> Layout:
     if text or not fields:
         layout = Layout(True, text=text or "bytes", ignores_values=not fields)
     elif [it.name for it in fields] == ["value"]:
-        layout = Layout(True, type=fields[0].type)
+        layout = Layout(True, type=_checked(fields[0].type))
     else:
-        layout = Layout(True, type=pa.struct([it.with_name(field_name(it.name)) for it in fields]))
+        struct = pa.struct([it.with_name(field_name(it.name)) for it in fields])
+        layout = Layout(True, type=_checked(struct))
     parsed = layout.parse(b"").schema
     if "key" not in schema.names or schema.field("key").type == pa.binary():
         parsed = parsed.set(0, pa.field("key", pa.binary()))
@@ -290,6 +327,8 @@ def _partition(layout: Layout, part: Part[Any]) -> Any:
 def to_dask(scan: Scan[Any], values: Values) -> Any:
     import dask.dataframe
 
+    if (type := Layout.of(scan._query, values).type) is not None:
+        values = frame_types.without_string_views(type)
     layout = sample(scan, values)
     meta = to_pandas(layout.join([]))
     return dask.dataframe.from_map(partial(_partition, layout), untyped_parts(scan), meta=meta)
@@ -312,42 +351,19 @@ class Stream:
         return reader.__arrow_c_stream__(requested_schema)
 
 
-def _to_table(frame: Any) -> pa.Table:
-    pandas = sys.modules.get("pandas")
-    try:
-        if pandas and isinstance(frame, pandas.DataFrame):
-            # An unnamed index only numbers the rows.
-            return pa.Table.from_pandas(frame, preserve_index=any(frame.index.names))
-        return pa.RecordBatchReader.from_stream(frame).read_all()
-    except (pa.ArrowException, TypeError, ValueError) as why:
-        raise Invalid("frame", f"it cannot be converted to an Arrow table: {why}") from None
-
-
-def rows_of(frame: object, key: str, value: str | None) -> Iterator[tuple[Key, object]]:
-    """Yields the key and the value of each row; see `Table.write_frame`."""
-    table = _to_table(frame)
-    names = table.column_names
-    if len(set(names)) < len(names):
-        raise Invalid("frame", f"its column names are not unique: {names}")
-    for what, name in ("key", key), ("value", key if value is None else value):
-        if name not in names:
-            raise Invalid(what, f"the frame has no column {name!r}; its columns are {names}")
-    columns: dict[str, str] = {}
-    for name in names:
-        if value is None and not name == key == "key":
-            if columns.setdefault(field := field_name(name), name) != name:
-                why = f"the columns {field!r} and 'value.{field}' name the same field; drop one"
-                raise Invalid("frame", why)
-    for batch in table.to_batches(max_chunksize=4096):
-        try:
-            rows = batch.to_pylist(maps_as_pydicts="strict")
-        except (KeyError, ValueError, OverflowError) as why:
-            raise Invalid("frame", f"a value cannot be converted: {why}") from None
-        for row in rows:
-            stored = (
-                {field: row[it] for field, it in columns.items()} if value is None else row[value]
-            )
-            found = row[key]
+def _rows(
+    key: Column, value: Column | None, fields: dict[str, Column]
+) -> Iterator[tuple[Key, object]]:
+    for start in range(0, len(key.array), _CONVERTED_ROWS):
+        keys = key.values(start, _CONVERTED_ROWS)
+        if value is not None:
+            values = value.values(start, _CONVERTED_ROWS)
+        else:
+            columns = [it.values(start, _CONVERTED_ROWS) for it in fields.values()]
+            values = [
+                dict(zip(fields, row, strict=True)) for _, *row in zip(keys, *columns, strict=True)
+            ]
+        for found, stored in zip(keys, values, strict=True):
             yield str(found) if type(found) is int else found, stored
 
 
@@ -355,5 +371,24 @@ def batches_of(
     table: TableName, frame: object, key: str, value: str | None, expires: Expires, job: str | None
 ) -> list[bulk.EncodedBatch]:
     """Validates and encodes the rows of a frame; see `Table.write_frame`."""
+    columns = {it.name: it for it in frame_columns.columns_of(frame)}
+    for what, name in ("key", key), ("value", key if value is None else value):
+        if name not in columns:
+            raise Invalid(what, f"the frame has no column {name!r}; its columns are {[*columns]}")
+    fields: dict[str, Column] = {}
+    for name, column in columns.items():
+        if value is None and not name == key == "key":
+            if fields.setdefault(field := field_name(name), column) is not column:
+                why = f"the columns {field!r} and 'value.{field}' name the same field; drop one"
+                raise Invalid("frame", why)
+    whole = None if value is None else columns[value]
+    stored = [*fields.values()] if whole is None else [whole]
+    for column in columns[key], *stored:
+        frame_columns.check_type(column)
     key_field = field_name(key) if value is None and key != "key" else None
-    return bulk.prepare(table, rows_of(frame, key, value), key_field, expires, job)
+    batches = bulk.prepare(table, _rows(columns[key], whole, fields), key_field, expires, job)
+    if not any(frame_spelling.is_needed(it.array) for it in stored):
+        return batches
+    struct = pa.struct([(name, it.array.type) for name, it in fields.items()])
+    respell = frame_spelling.for_type(struct if whole is None else whole.array.type)
+    return [it._replace(respell=respell) for it in batches]

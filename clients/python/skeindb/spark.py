@@ -25,6 +25,7 @@ from pyspark.sql.streaming.datasource import SupportsTriggerAvailableNow
 from pyspark.sql.types import StructType
 
 from . import frames
+from .core.values import timestamp
 from .engines import MicroBatches, Offset, WriteJob
 from .errors import Invalid
 from .sync import Part, Scan, _reconnect, connect
@@ -53,7 +54,7 @@ class SkeinDataSource(DataSource):
                 prefix=options.get("prefix", ""),
                 start=options.get("start", ""),
                 end=options.get("end"),
-                at=self._number("at", 0) if "at" in options else None,
+                at=options.get("at"),
                 slices=self._number("slices", 16),
             )
             self._parts = scan.parts()
@@ -94,7 +95,7 @@ class SkeinDataSource(DataSource):
         # An inferred schema, which could change at a restart, never has this column.
         if "deleted" not in schema.names:
             raise Invalid("schema", "a stream needs an explicit schema with `deleted boolean`")
-        batches = MicroBatches(self._parts, self._number("since", 0))
+        batches = MicroBatches(self._parts, timestamp("since", self.options.get("since", 0)))
         return _StreamReader(batches, self._columns(schema))
 
     def writer(self, schema: StructType, overwrite: bool) -> DataSourceArrowWriter:

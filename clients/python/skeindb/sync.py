@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import copy
+import errno
 import io
 import os
 import socket
-import threading
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing, suppress
@@ -17,8 +17,9 @@ from typing import IO, TYPE_CHECKING, Any, Generic, Literal, TypeVar, overload
 
 from .core import apps, batch, bulk, large, requests, rows, schema, streams
 from .core.batch import Batch, MergeOrSteps, Op, Unchanged, op
-from .core.effects import Connect, Receive, Send, Steps
+from .core.effects import Connect, Receive, Send, Sleep, Steps
 from .core.locks import ABANDON_SECONDS, Lease
+from .core.ownership import Mutex
 from .core.pages import Pages, Term, index_path
 from .core.peers import Peers
 from .core.schema import Indexes
@@ -64,6 +65,9 @@ T = TypeVar("T")
 
 _RECEIVE_BYTES = 120 << 10
 
+# A socket's timeout may end slightly before the deadline that it was computed from.
+_EARLY_SECONDS = 0.02
+
 
 def _left(until: float) -> float:
     left = until - monotonic()
@@ -87,16 +91,30 @@ class _Socket:
             self.close()
             raise
 
+    def is_foreign(self) -> bool:
+        return False
+
     def is_idle(self) -> bool:
         try:
             self.socket.setblocking(False)
             self.socket.recv(1)
         except OSError as why:
+            if why.errno is None:
+                raise
             return isinstance(why, self._nothing)
         return False
 
     def close(self) -> None:
         self.socket.close()
+
+
+def _network_error(why: OSError, effect: Connect | Send | Receive | Sleep) -> ConnectionError:
+    """Raises `why` if it comes from a signal handler. A socket gives an errno, or has timed out."""
+    if isinstance(effect, Sleep):
+        raise why
+    if why.errno in (None, errno.ETIME) and monotonic() < effect.until - _EARLY_SECONDS:
+        raise why
+    return ConnectionError(str(why) or "timed out")
 
 
 def _perform(steps: Steps[T]) -> T:
@@ -117,7 +135,7 @@ def _perform(steps: Steps[T]) -> T:
                 else:
                     sleep(max(0, effect.seconds))
             except OSError as why:
-                result = why
+                result = _network_error(why, effect)
             effect = steps.throw(result) if isinstance(result, OSError) else steps.send(result)
     except StopIteration as end:
         value: T = end.value
@@ -302,11 +320,10 @@ class Transaction:
 
     def __init__(self, run: Run) -> None:
         self._run = run
-        self._lock = threading.Lock()
+        self._mutex = Mutex()
 
     def get(self, table: Table[V], key: Key) -> Row[V] | Missing:
-        with self._lock:
-            return row_of(table, key, _perform(self._run.get(table, key)))
+        return row_of(table, key, _perform(self._mutex.hold(self._run.get(table, key))))
 
     def put(self, table: Table[V], key: Key, value: V, *, expires: Expires = None) -> None:
         self._run.write(table, key, "update", value, expires)
@@ -442,6 +459,9 @@ class Table(TypedTable[V]):
         call may have written some of them. Repeating the call is safe, and with the same `job`, it
         skips the batches that have committed. A job must write each key only once. The timeout
         applies to each batch.
+
+        A cell that equals the stored field keeps its stored form, and a null adds no field to an
+        existing row.
         """
         from . import frames
 
@@ -607,7 +627,6 @@ class Lock:
         """The fencing token. Every later holder has a greater token."""
         self._table = table
         self._lease = lease
-        self._mutex = threading.Lock()
 
     def __enter__(self) -> Lock:
         return self
@@ -626,13 +645,11 @@ class Lock:
 
     def renew(self) -> None:
         """Restarts the TTL, or raises `LockLost`."""
-        with self._mutex:
-            self._table._client._do(self._lease.renew)
+        self._table._client._do(self._lease.renew)
 
     def release(self) -> None:
-        """Releases the lock, or raises `LockLost`. Releasing it again has no effect."""
-        with self._mutex:
-            self._table._client._do(self._lease.release)
+        """Releases the lock, or raises `LockLost`. A repeat or a forked child has no effect."""
+        self._table._client._do(self._lease.release)
 
 
 class _Rows(ABC, Generic[V]):
@@ -778,16 +795,18 @@ class Watch(Generic[V]):
         self.close()
 
     def close(self) -> None:
-        """Closes the connection."""
+        """Ends the watch, also for other threads or tasks that are iterating over it."""
         self._watcher.close()
 
     def __iter__(self) -> Watch[V]:
         return self
 
     def __next__(self) -> Change[V | None]:
-        return _perform(self._watcher.change())
+        if change := _perform(self._watcher.change()):
+            return change
+        raise StopIteration
 
     def batches(self) -> Iterator[Changes[V | None]]:
         """Yields batches of whole transactions, or an empty batch about once a second if idle."""
-        while True:
-            yield _perform(self._watcher.batch())
+        while batch := _perform(self._watcher.batch()):
+            yield batch

@@ -14,6 +14,7 @@ from pathlib import Path
 from time import monotonic, sleep
 from uuid import uuid4
 
+from .core.ownership import Owner
 from .errors import Invalid, Unavailable
 
 # The pipe closes when the test process ends, even if it was killed.
@@ -40,8 +41,11 @@ class Server:
     def __init__(self, *flags: str, timeout: float = 60) -> None:
         self.binary = _find_binary()
         """The path of the `skein` command: from `SKEIN`, the skeindb-server package, or `PATH`."""
+        self._owner = Owner("server")
         with ExitStack() as cleanup:
-            folder = Path(cleanup.enter_context(tempfile.TemporaryDirectory(prefix="skein-")))
+            # A `TemporaryDirectory` would be deleted when a forked child exits.
+            folder = Path(tempfile.mkdtemp(prefix="skein-"))
+            cleanup.callback(shutil.rmtree, folder)
             ready, log = folder / "ready.json", folder / "log"
             command = [self.binary, "serve", "--solo", "--init", "--ready-file", str(ready)]
             command += ["--http-addr", "127.0.0.1:0", "--admin-addr", "127.0.0.1:0"]
@@ -118,5 +122,6 @@ class Server:
         self.close()
 
     def close(self) -> None:
-        """Stops the server, and deletes its data."""
-        self._cleanup.close()
+        """Stops the server, and deletes its data. In a forked child, this has no effect."""
+        if self._owner.is_current():
+            self._cleanup.close()

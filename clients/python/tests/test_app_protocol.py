@@ -261,5 +261,25 @@ def test_branches_ask_in_the_same_order_when_steps_are_skipped():
 
         await asyncio.gather(branch("ac"), branch("bd"))
 
-    bodies = serve(app, call("both", 0), *[{}] * 8, call("both", 0), *[{"done": True}] * 4)
-    assert "".join(body.get("step", "") for body in bodies if body) == "abcdabcd"
+    concurrent, done = {"due": []}, {"done": True}
+    first, replay = [concurrent, *[{}] * 8], [concurrent, *[done] * 4]
+    # A history from before concurrent operations has its steps in the same order.
+    old = [*[{"sequential": True}, done] * 3, done]
+    bodies = serve(
+        app, *(it for script in (first, replay, old) for it in (call("both", 0), *script))
+    )
+    assert "".join(body.get("step", "") for body in bodies if body) == "abcd" * 3
+
+
+def test_a_timeout_adds_nothing_to_a_sequential_history():
+    app = skein_app.App("shop")
+
+    @app.handler
+    async def pay(_, flow):
+        await asyncio.sleep(0.001)
+        return await asyncio.wait_for(flow.step("pay", pytest.fail), 5)
+
+    sequential = {"sequential": True}
+    bodies = serve(app, call("pay", 0), sequential, sequential, {"done": True, "value": 1})
+    timers = [{"timers": ["1ms"]}, {"timers": ["5000ms"]}]
+    assert bodies[2:] == [*timers, {"step": "pay"}, {"reply": 1}]

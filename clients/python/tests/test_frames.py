@@ -263,4 +263,4 @@ def test_a_scanned_frame_is_written_back_with_its_field_names(db, table):
     with pytest.raises(skeindb.Invalid, match="'time' and 'value.time'"):
         table.write_frame(frame)
     table.write_frame(frame.drop_columns("time"))
-    assert [row.value for row in table.scan()] == [value, dict.fromkeys(names)]
+    assert [row.value for row in table.scan()] == [value, {}]

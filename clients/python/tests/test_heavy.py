@@ -8,6 +8,8 @@ import sys
 import tempfile
 import threading
 from concurrent.futures import Future
+from datetime import date, timedelta
+from decimal import Decimal
 from pathlib import Path
 from uuid import uuid4
 
@@ -146,6 +148,24 @@ class Cell:
         assert versions == [(f"{n:05}", {"n": n}) for n in range(ROWS)]
         return result
 
+    def check_types(self, copy):
+        """`copy` reads a table with an Arrow schema, writes it to another, and returns it."""
+        import pyarrow as pa
+
+        source = pa.table(
+            {
+                "day": [date(1990, 5, 17), None],
+                "wait": [timedelta(days=1, microseconds=1), None],
+                "price": [Decimal("0.10"), None],
+                "counts": pa.array([[("a", 1)], None], pa.map_(pa.string(), pa.int16())),
+            }
+        )
+        one, other = self.new_table(), self.new_table()
+        one.write_frame(source.append_column("key", [["a", "b"]]))
+        found = copy(one, source.schema, other).sort_by("key")
+        assert found.select(source.column_names).equals(source)
+        assert [it.value for it in other.scan()] == [it.value for it in one.scan()]
+
     def check_no_token(self, folder):
         files = [it for it in Path(folder).rglob("*") if it.is_file()]
         assert files and not [it for it in files if self.token.encode() in it.read_bytes()]
@@ -218,6 +238,16 @@ class TestRay:
         assert cell.new_table().scan(slices=2).to_ray().take_all() == []
         cell.run_examples("Ray")
 
+    def test_types_come_back(self, cell, cluster):
+        import pyarrow as pa
+
+        def copy(one, schema, other):
+            rows = one.scan().to_ray(schema).select_columns(["key", *schema.names]).materialize()
+            other.write_partitions(rows)
+            return pa.concat_tables(rows.iter_batches(batch_format="pyarrow"))
+
+        cell.check_types(copy)
+
 
 @pytest.fixture(scope="class")
 def spark(cell, tmp_path_factory):
@@ -265,6 +295,18 @@ class TestSpark:
 
         cell.check_write(write)
         assert cell.executors_killed == 1
+
+    def test_types_come_back(self, cell, spark):
+        def copy(one, _, other):
+            schema = (
+                "key string, day date, wait interval day to second, price decimal(2, 2), "
+                "counts map<string, short>"
+            )
+            frame = spark.read.load(format="skein", schema=schema, **cell.options(one, slices=1))
+            frame.write.save(format="skein", mode="append", **cell.options(other))
+            return frame.toArrow()
+
+        cell.check_types(copy)
 
     def test_a_key_range_equals_the_filter_and_filters_do_not_leak(self, cell, spark):
         table = cell.new_table()

@@ -1,17 +1,21 @@
-"""Forks, and the package as a whole."""
+"""Forks, threads, event loops, signals, and the package as a whole."""
 
 import asyncio
 import inspect
 import os
 import re
+import signal
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
+from cell import eventually
 
 import skeindb
 import skeindb.aio
+from skeindb.core import large, peers
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
 
@@ -50,6 +54,109 @@ def test_an_asynchronous_client_survives_a_fork_and_a_new_event_loop(solo, table
     assert asyncio.run(rows.add("n")) == 3
     assert asyncio.run(rows.add("n")) == 4
     loop.close()
+
+
+def test_a_child_leaves_its_parents_lock_and_server_alone(skein_server, skein_db):
+    locks = skein_db.create_table("locks")
+    with locks.lock("a", ttl="1h") as lock:
+
+        def leave():
+            with pytest.raises(skeindb.Invalid, match="forked"):
+                lock.renew()
+            lock.__exit__(None)
+            skein_server.close()
+
+        assert forked(leave)()
+        assert locks.get("a").time == lock.token
+
+
+def test_a_child_does_not_finish_its_parents_transaction_or_upload(db, table):
+    parent, exits = os.getpid(), []
+
+    def fork():
+        if child := os.fork():
+            exits.append(os.waitpid(child, 0)[1])
+
+    def count(tx):
+        tx.put(table, "a", 1)
+        fork()
+
+    def pieces():
+        yield bytes(large.CHUNK_BYTES)
+        fork()
+        yield b"x" if os.getpid() == parent else b"child"
+
+    for write in lambda: db.transact(count), lambda: table.upload("b", pieces()):
+        try:
+            write()
+        except skeindb.Invalid:
+            if os.getpid() != parent:
+                os._exit(0)
+        finally:
+            if os.getpid() != parent:
+                os._exit(1)
+    assert exits == [0, 0] and len(list(table.history("a"))) == 1
+    assert table.download("b").size == large.CHUNK_BYTES + 1
+
+
+def test_event_loops_in_several_threads_share_a_client_and_a_lock(solo, table, monkeypatch):
+    rows = asyncio.run(skeindb.aio.connect(solo.http)).table(table._id)
+
+    async def acquire():
+        return await rows.lock("lock", ttl="1h")
+
+    async def request():
+        for _ in range(3):
+            await rows.add("n")
+        await lock.renew()
+
+    lock, opened, open = asyncio.run(acquire()), [], peers.Peers._open
+    monkeypatch.setattr(peers.Peers, "_open", lambda *it: opened.append(1) or open(*it))
+    with ThreadPoolExecutor(6) as pool:
+        list(pool.map(lambda _: asyncio.run(request()), range(48)))
+    assert table.get("n").value == 144 and len(opened) == 48
+    assert not any(link.transport.get_protocol() for link in rows._client._peers._idle[solo.http])
+
+
+def test_a_watch_moves_between_event_loops(solo, table):
+    async def open():
+        return await (await skeindb.aio.connect(solo.http)).table(table._id).watch()
+
+    async def take():
+        return (await anext(watch)).value
+
+    watch, loop = asyncio.run(open()), asyncio.new_event_loop()
+    for n, run in enumerate([loop.run_until_complete, asyncio.run, asyncio.run]):
+        table.put("a", n)
+        assert run(take()) == n
+    loop.run_until_complete(loop.shutdown_asyncgens())
+    loop.close()
+
+
+def test_threads_share_a_watch_until_another_closes_it(table):
+    seen = []
+    with ThreadPoolExecutor(3) as pool, table.watch() as watch:
+        readers = [pool.submit(lambda: [seen.append(it.value) for it in watch]) for _ in range(3)]
+        for n in range(30):
+            table.put("a", n)
+        eventually(lambda: seen[29])
+    assert sum(len(it.result()) for it in readers) == 30 and sorted(seen) == [*range(30)]
+
+
+def test_a_signal_handlers_exception_is_not_taken_for_a_network_error(table):
+    def alarm(*_):
+        raise TimeoutError("the alarm")
+
+    watch, previous = table.watch(), signal.signal(signal.SIGALRM, alarm)
+    try:
+        with pytest.raises(TimeoutError, match="the alarm"):
+            signal.setitimer(signal.ITIMER_REAL, 0.1)
+            for _ in zip(range(20), watch.batches(), strict=False):
+                pass
+    finally:
+        signal.signal(signal.SIGALRM, previous)
+    table.put("a", 1)
+    assert next(watch).value == 1
 
 
 def test_the_import_is_quick_and_needs_only_the_standard_library():

@@ -152,7 +152,7 @@ async def perform(db, call, result):
             result["changes"].append([change.key, change.time, change.value])
 
 
-DIALOGUES = sorted({it.stem for it in VECTORS.glob("*.json")} - {"hash", "keys", "times"})
+DIALOGUES = sorted({it.stem for it in VECTORS.glob("*.json")} - {"hash", "keys", "times", "values"})
 CASES = [case for name in DIALOGUES for case in load(name)]
 
 

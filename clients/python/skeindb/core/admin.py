@@ -27,7 +27,7 @@ def _probe(peers: Peers, address: str, until: float) -> Steps[dict[str, str]]:
             response = yield from Reader(link).head(until)
         finally:
             link.close()
-    except OSError:
+    except ConnectionError:
         return {}
     return dict(re.findall(r"(\w+)=(\w+)", response.headers.get("skein-ports", "")))
 

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
-import json
 from binascii import b2a_base64
+from contextlib import suppress
 from typing import Any, NamedTuple
 
-from ..errors import Invalid
+from ..errors import Decode, Invalid
+from .exact_json import from_json
 from .http import Call
-from .models import check_round_trip, to_json
+from .jsonable import to_json
+from .models import check_round_trip
 from .values import (
     JSON,
     Blob,
@@ -102,6 +104,14 @@ class Op(NamedTuple):
         return to_json(members).encode()
 
 
+def _json_read(key: Key, read: Unchanged) -> Any:
+    """The JSON that an earlier read has found in the row, or `None`."""
+    if isinstance(read, Row | Version) and key_bytes(read.key) == key_bytes(key):
+        with suppress(Decode):
+            return decode(read.raw) if isinstance(read, Row) else read._stored
+    return None
+
+
 def op(
     table: TableName,
     key: Key,
@@ -109,19 +119,23 @@ def op(
     value: object = None,
     unchanged: Unchanged = None,
     expires: Expires = None,
+    read: Unchanged = None,
 ) -> Op:
-    """Checks and encodes the arguments of an operation."""
+    """Checks and encodes the arguments of an operation. `read` is the row in its transaction."""
     if not isinstance(table, TableName):
         raise Invalid("table", f"{table!r} is not a table; pass the result of db.table(name)")
-    raw = None if kind in ("delete", "hold", "add") else encode(value)
     if isinstance(value, Blob) and value.content_type == JSON:
         # JSON is embedded verbatim in a batch, so invalid text could inject operations.
         try:
-            json.loads(bytes(value.data).decode())
-        except ValueError as why:
+            from_json(bytes(value.data).decode())
+        except (ValueError, RecursionError) as why:
             raise Invalid("value", f"it is not valid JSON: {why}") from None
-    if raw and table._model is not None and kind in ("update", "create"):
+    raw: Blob | None
+    if table._model is not None and kind in ("update", "create"):
+        raw = encode(value, table._model, _json_read(key, read or unchanged))
         check_round_trip(table._model, value, decode(raw))
+    else:
+        raw = None if kind in ("delete", "hold", "add") else encode(value)
     if kind == "append" and raw and raw.content_type == JSON:
         raise Invalid("value", "only bytes or a Blob can be appended")
     if kind == "patch":

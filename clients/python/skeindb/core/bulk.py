@@ -9,26 +9,34 @@ from __future__ import annotations
 
 import itertools
 import json
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
+from contextlib import suppress
 from time import monotonic
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from ..errors import Aborted, Decode, Invalid, Refused, Unusable
-from . import requests
+from . import requests, rows
 from .batch import Op, op
 from .effects import Sleep, Steps
+from .exact_json import from_json
 from .http import Call
+from .jsonable import to_json
 from .models import load
 from .peers import Peers, Topology
-from .values import MALFORMED, Expires, Key, TableName, decode, encode, key_text
+from .values import JSON, MALFORMED, Blob, Expires, Key, TableName, decode, encode, key_text
 
 BATCH_ROWS = 1000
 BATCH_BYTES = 1 << 20
 
+Respell = Callable[[Any, Any], Any]
+"""Takes a new and a stored value, and returns the new one with the stored form of equal parts."""
+
 
 class EncodedBatch(NamedTuple):
+    table: TableName
     ops: list[bytes]
     keys: list[bytes]
+    respell: Respell | None = None
 
     def unless_changed(self, since: int, or_skip: bool = False) -> EncodedBatch:
         """A row with a version after `since` fails the batch, or with `or_skip`, is left out."""
@@ -40,13 +48,13 @@ def _encode_row(table: TableName, it: Op, key_field: str | None, job: str | None
     """Replaces the value with the output of the table's model, as `put` would store it."""
     if it.raw and table._model is not None:
         key, given = key_text(it.key), decode(it.raw)
-        raw = op(table, it.key, "update", load(table._model, key, given)).raw
+        raw = op(table, it.key, "update", load(table._model, key, given, remembers=False)).raw
         if raw and isinstance(given, dict) and isinstance(stored := decode(raw), dict):
             for name in sorted(given.keys() - stored.keys() - {key_field}):
                 if given[name] is not None:
                     raise Invalid("column", f"the model has no field {name!r}; drop or rename it")
         # The input is decoded again, because the model may have modified a nested part of it.
-        if job and raw != encode(load(table._model, key, decode(it.raw))):
+        if job and raw != encode(load(table._model, key, decode(it.raw), remembers=False)):
             raise Invalid(
                 "job",
                 "the model generates a different value each time, such as a random ID, so a retry "
@@ -58,7 +66,7 @@ def _encode_row(table: TableName, it: Op, key_field: str | None, job: str | None
 
 def prepare(
     table: TableName,
-    rows: Iterable[tuple[Key, object]],
+    values: Iterable[tuple[Key, object]],
     key_field: str | None,
     expires: Expires,
     job: str | None,
@@ -71,7 +79,7 @@ def prepare(
         raise Invalid("job", f"expected a non-empty string, but got {job!r}")
     untyped = TableName(table.name)
     ops: dict[bytes, bytes] = {}
-    for number, (key, value) in enumerate(rows):
+    for number, (key, value) in enumerate(values):
         try:
             it = op(untyped, key, "update", value, None, expires)
             encoded = _encode_row(table, it, key_field, job)
@@ -89,7 +97,46 @@ def prepare(
             size = 0
         batches[-1].append(key)
         size += len(ops[key])
-    return [EncodedBatch([ops[key] for key in it], it) for it in batches]
+    return [EncodedBatch(table, [ops[key] for key in it], it) for it in batches]
+
+
+def _stored(
+    peers: Peers, table: TableName, keys: list[bytes], at: int | None, deadline: float
+) -> Steps[list[Any]]:
+    """The stored form of each row, or `None` if the row is missing or cannot be read."""
+    try:
+        return [it.raw for it in (yield from rows.read_many(peers, table, keys, at, deadline))]
+    except Refused as error:
+        if at is not None and error.kind in ("history-gone", "memory-table"):
+            return (yield from _stored(peers, table, keys, None, deadline))
+        if error.kind == "too-large" and (half := len(keys) // 2):
+            first = yield from _stored(peers, table, keys[:half], at, deadline)
+            return first + (yield from _stored(peers, table, keys[half:], at, deadline))
+        # A user who may not read these rows has not made the frame from them.
+        if error.status != 403 and error.kind != "too-large":
+            raise
+        return [None] * len(keys)
+
+
+def _respelled_op(respell: Respell, op: bytes, stored: object) -> bytes:
+    head, found, new = op[:-1].partition(b',"value":')
+    if found and isinstance(stored, Blob) and stored.content_type == JSON and new != stored.data:
+        # Another client may have stored JSON that this one cannot decode or encode.
+        with suppress(Decode, ValueError, RecursionError):
+            value = respell(from_json(new.decode()), decode(stored))
+            return b"%s%s%s}" % (head, found, to_json(value).encode())
+    return op
+
+
+def respelled(
+    peers: Peers, batch: EncodedBatch, at: int | None, deadline: float
+) -> Steps[EncodedBatch]:
+    """Applies `respell` to the rows as of `at`. It only chooses among forms of the same cells."""
+    if batch.respell is None:
+        return batch
+    stored = yield from _stored(peers, batch.table, batch.keys, at, deadline)
+    ops = [_respelled_op(batch.respell, *it) for it in zip(batch.ops, stored, strict=True)]
+    return batch._replace(ops=ops, respell=None)
 
 
 class Job(NamedTuple):
@@ -115,10 +162,30 @@ def resolve_job(
         raise Unusable(f"a peer sent an invalid topology: {why!r}") from None
 
 
+def _call(peers: Peers, batch: EncodedBatch, at: int | None, deadline: float) -> Steps[Call]:
+    ops = (yield from respelled(peers, batch, at, deadline)).ops
+    return Call("POST", "/batch-write", "", b"[%s]" % b",".join(ops))
+
+
+def _write_once(
+    peers: Peers, batch: EncodedBatch, call: Call, id: str, deadline: float
+) -> Steps[None]:
+    try:
+        yield from requests.write(peers, call, None, deadline, id)
+    except Refused as error:
+        if error.kind != "transaction-id-reused" or batch.respell is None:
+            raise
+        # The rows may have changed since. Against its own versions, a batch keeps its spelling.
+        if (time := (yield from requests.outcome(peers, id, deadline))) is None:
+            raise
+        call = yield from _call(peers, batch, time, deadline)
+        yield from requests.write(peers, call, None, deadline, id)
+
+
 def write(peers: Peers, batch: EncodedBatch, job: Job | None, deadline: float) -> Steps[None]:
     from hashlib import sha256
 
-    call = Call("POST", "/batch-write", "", b"[%s]" % b",".join(batch.ops))
+    call = yield from _call(peers, batch, None, deadline)
     if job is None:
         yield from requests.write(peers, call, None, deadline)
         return
@@ -127,7 +194,7 @@ def write(peers: Peers, batch: EncodedBatch, job: Job | None, deadline: float) -
     for attempt in itertools.count():
         id = sha256(json.dumps([attempt, job.name, job.table_id, keys]).encode()).hexdigest()
         try:
-            yield from requests.write(peers, call, None, deadline, id)
+            yield from _write_once(peers, batch, call, id, deadline)
             return
         except Refused as error:
             if error.kind != "transaction-id-reused":

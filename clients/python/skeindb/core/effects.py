@@ -1,4 +1,7 @@
-"""The I/O effects that the core yields. On failure, the driver throws `OSError` into the core.
+"""The I/O effects that the core yields.
+
+The driver throws each network failure into the core as a `ConnectionError`. The core catches no
+other `OSError`, because a signal handler may have raised it.
 
 `until` is a deadline on the `time.monotonic` clock.
 """
@@ -14,6 +17,9 @@ if TYPE_CHECKING:
 
 class Link(Protocol):
     """A connection owned by an I/O driver."""
+
+    def is_foreign(self) -> bool:
+        """Whether the connection belongs to another event loop, which may still use it."""
 
     def is_idle(self) -> bool:
         """Whether the connection is usable by the caller, still open, and has no unread data."""

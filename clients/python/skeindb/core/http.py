@@ -143,7 +143,7 @@ def _too_large(head: HttpResponse) -> HttpResponse:
 
 
 class Reader:
-    """Reads one response. Raises `OSError` if the response is invalid or incomplete."""
+    """Reads one response. Raises `ConnectionError` if the response is invalid or incomplete."""
 
     def __init__(self, link: Link) -> None:
         self.link = link
@@ -170,9 +170,11 @@ class Reader:
         return found
 
     def head(self, until: float) -> Steps[HttpResponse]:
-        first, *lines = (
-            (yield from self._through(b"\r\n\r\n", until)).decode("latin-1").split("\r\n")
-        )
+        head = yield from self._through(b"\r\n\r\n", until)
+        # A proxy may send interim responses first.
+        while head.startswith(b"HTTP/1.1 10"):
+            head = yield from self._through(b"\r\n\r\n", until)
+        first, *lines = head.decode("latin-1").split("\r\n")
         if not (first.startswith("HTTP/1.") and first[9:12].isdecimal() and "200" <= first[9:12]):
             raise ConnectionError("the response is not HTTP")
         headers = {}

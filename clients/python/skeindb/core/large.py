@@ -10,6 +10,7 @@ from .batch import Unchanged
 from .effects import Sleep, Steps
 from .hashing import new_id
 from .http import Call, HttpResponse
+from .ownership import Mutex, Owner
 from .peers import Peers
 from .values import (
     Expires,
@@ -39,6 +40,7 @@ class Upload:
         self._path = f"{table._path}?key={quote(key)}"
         self._row = peers.hash_of(table, key)
         self._id = new_id(self._row)
+        self._owner = Owner("upload")
         self._offset = 0
         self._unsent = bytearray()
 
@@ -85,6 +87,7 @@ class Upload:
         return Call("PATCH", f"{self._path}&upload={self._id}", headers, body)
 
     def _flush(self) -> Steps[None]:
+        self._owner.check()
         chunk, start, deadline = bytes(self._unsent), self._offset, self._deadline()
         self._unsent.clear()
         backoff = requests.Backoff()
@@ -117,6 +120,7 @@ class Ranges:
         self._read_time = self._offset = 0
         self._first = b""
         self._is_past = False
+        self._mutex = Mutex()
 
     def _ask(self, at: Time | None, is_range: bool = True) -> Steps[HttpResponse]:
         headers = "" if at is None else f"read-txclock: {timestamp('at', at)}\r\n"
@@ -145,6 +149,9 @@ class Ranges:
 
     def read(self) -> Steps[bytes]:
         """Returns the next chunk, or empty bytes at the end. Can be retried after an error."""
+        return self._mutex.hold(self._read(), monotonic() + self._timeout)
+
+    def _read(self) -> Steps[bytes]:
         data, self._first = self._first, b""
         if not data and self._offset < self.size:
             # Prefer a current read, which needs no history and usually finds this version.

@@ -15,6 +15,7 @@ from . import requests
 from .batch import Op
 from .effects import Steps
 from .http import Call
+from .ownership import Mutex, Owner
 from .peers import Peers
 from .transaction import Run
 from .values import (
@@ -35,7 +36,7 @@ ABANDON_SECONDS = 5.0
 
 
 class Lease:
-    """The state of one lock. The driver must run only one operation at a time."""
+    """The state of one lock. Only the process that has acquired it may renew or release it."""
 
     def __init__(
         self, table: TableName, key: Key, ttl: Duration, timeout: float | timedelta
@@ -50,6 +51,8 @@ class Lease:
         self.table = table
         self.key = key_text(key_bytes(key))
         self.token = self.version = 0
+        self._process = Owner("lock")
+        self._mutex = Mutex()
         self._ttl = ttl_seconds
         self._owner = encode(os.urandom(16).hex())
         self._wait_until = monotonic() + wait
@@ -106,6 +109,7 @@ class Lease:
         self._is_durable = True
 
     def try_acquire(self, peers: Peers, deadline: float) -> Steps[bool]:
+        self._process.check()
         if not self._is_durable:
             yield from self._check_durable(peers, deadline)
         begun = monotonic()
@@ -125,12 +129,21 @@ class Lease:
         return min(self._backoff.next(), left)
 
     def renew(self, peers: Peers, deadline: float) -> Steps[None]:
+        self._process.check()
+        return self._mutex.hold(self._renew(peers, deadline), deadline)
+
+    def release(self, peers: Peers, deadline: float) -> Steps[None]:
+        # A forked child unwinds its parent's `with` and `finally` blocks when it exits.
+        if self._process.is_current():
+            yield from self._mutex.hold(self._release(peers, deadline), deadline)
+
+    def _renew(self, peers: Peers, deadline: float) -> Steps[None]:
         yield from self._resolve(peers, deadline)
         if self._is_released:
             raise LockLost(self.key)
         yield from self._write(peers, "update", deadline)
 
-    def release(self, peers: Peers, deadline: float) -> Steps[None]:
+    def _release(self, peers: Peers, deadline: float) -> Steps[None]:
         yield from self._resolve(peers, deadline)
         if self.token and not self._is_released:
             yield from self._write(peers, "delete", deadline)

@@ -6,7 +6,7 @@ All pages come from one snapshot, and any peer can serve them.
 from __future__ import annotations
 
 import re
-from datetime import date
+from datetime import date, time
 from enum import Enum
 from uuid import UUID
 
@@ -14,23 +14,23 @@ from ..errors import Invalid
 from . import requests
 from .effects import Steps
 from .http import Call
-from .models import to_json
+from .jsonable import to_json
 from .peers import Peers
 from .values import TableName, Time, quote, timestamp
 
 # A `Decimal` is stored as text, so an index would not compare it by its numeric value.
-Term = str | int | float | bool | date | UUID | Enum
+Term = str | int | float | bool | date | time | UUID | Enum
 
 PAGE_ROWS = 500
 
 
 def _term(value: object) -> str:
     if not isinstance(value, Term):
-        kinds = "a string, number, boolean, date, datetime, UUID or enum"
+        kinds = "a string, number, boolean, date, time, datetime, UUID or enum"
         raise Invalid("query", f"an index key must be {kinds}, not {value!r}")
     try:
         return quote(to_json(value).encode())
-    except (TypeError, ValueError) as why:
+    except (TypeError, ValueError, OverflowError) as why:
         raise Invalid("query", f"{value!r} cannot be encoded as JSON: {why}") from None
 
 

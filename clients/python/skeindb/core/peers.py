@@ -11,6 +11,7 @@ import json
 import os
 import threading
 import weakref
+from contextlib import suppress
 from dataclasses import replace
 from time import monotonic
 from typing import Any
@@ -139,7 +140,7 @@ class Peers:
         count = min(self._failures.get(address, (0, 0.0))[0] + 1, 8)
         self._failures[address] = (count, monotonic() + min(0.05 * 2**count, 10))
         _close({address: self._idle.pop(address, [])})
-        return Fault(f"{address}: {str(why) or 'timed out'}", sent)
+        return Fault(f"{address}: {why}", sent)
 
     def suspect(self) -> None:
         """Reports that the topology seems to be out of date."""
@@ -203,17 +204,24 @@ class Peers:
             except BaseException:
                 link.close()
                 raise
-        except OSError as why:
+        except ConnectionError as why:
             raise self.failed(address, why, False) from None
         return link
 
     def _take(self, address: str) -> Link | None:
-        try:
-            while not (link := self._idle[address].pop()).is_idle():
-                link.close()
-        except LookupError:
-            return None
-        return link
+        idle = self._idle.get(address, [])
+        for link in idle[::-1]:
+            if link.is_foreign():
+                continue
+            try:
+                idle.remove(link)
+            except ValueError:
+                # Another thread has taken it.
+                continue
+            if link.is_idle():
+                return link
+            link.close()
+        return None
 
     def start(self, address: str, call: Call, until: float) -> Steps[Reader]:
         """Sends a request. The caller must always pass the returned reader to `finish`."""
@@ -223,25 +231,27 @@ class Peers:
             yield Send(link, message, until)
         except BaseException as why:
             link.close()
-            if isinstance(why, OSError):
+            if isinstance(why, ConnectionError):
                 raise self.failed(address, why, True) from None
             raise
         return Reader(link)
 
     def finish(self, address: str, reader: Reader) -> None:
-        idle = self._idle.setdefault(address, [])
-        if reader.reusable:
-            self._failures.pop(address, None)
-        if reader.reusable and len(idle) < IDLE_MAX:
-            idle.append(reader.link)
-        else:
+        if not reader.reusable:
             reader.link.close()
+            return
+        self._failures.pop(address, None)
+        idle = self._idle.setdefault(address, [])
+        idle.append(reader.link)
+        if IDLE_MAX < len(idle):
+            with suppress(IndexError):
+                idle.pop(0).close()
 
     def fetch(self, address: str, call: Call, until: float) -> Steps[HttpResponse]:
         reader = yield from self.start(address, call, until)
         try:
             return (yield from reader.response(until))
-        except OSError as why:
+        except ConnectionError as why:
             raise self.failed(address, why, True) from None
         finally:
             self.finish(address, reader)

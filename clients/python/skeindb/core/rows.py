@@ -11,7 +11,7 @@ from . import batch, requests
 from .batch import Op
 from .effects import Steps
 from .http import Call
-from .models import to_json
+from .jsonable import to_json
 from .peers import Peers, after_seen
 from .values import (
     JSON,

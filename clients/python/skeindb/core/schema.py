@@ -24,7 +24,7 @@ from .admin import Admin
 from .cache import Cache
 from .effects import Sleep, Steps
 from .http import Call
-from .models import to_json
+from .jsonable import to_json
 from .peers import Peers
 from .requests import Backoff
 from .values import MALFORMED, Duration, TableName, quote, seconds

@@ -20,7 +20,7 @@ _ADDRESS = re.compile(r"(?:(https?)://)?([\w.-]{1,253}|\[[\w:.]+\]|(?=:))(?::(\d
 def parse_address(text: str) -> tuple[str, bool] | None:
     """Returns `host:port` and whether it uses TLS, or `None` for an invalid address."""
     found = _ADDRESS.fullmatch(text)
-    if not found or ".." in found[2]:
+    if not found or re.search(r"^\.|\.\.|[^.]{64}", found[2]):
         return None
     is_tls = found[1] == "https"
     port = int(found[3] or (443 if is_tls else 80))

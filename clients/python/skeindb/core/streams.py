@@ -13,7 +13,9 @@ from typing import Any, Literal
 from ..errors import Invalid, Refused, Unavailable, Unusable
 from . import requests, rows
 from .effects import Sleep, Steps
+from .exact_json import from_json
 from .http import Call, Reader, Verdict
+from .ownership import Mutex
 from .peers import Fault, Peers
 from .values import (
     MALFORMED,
@@ -112,7 +114,7 @@ def count(peers: Peers, query: Query, deadline: float) -> Steps[int]:
 
 
 def objects(lines: bytes) -> list[Any]:
-    found: list[Any] = json.loads(b"[%s]" % lines[:-1].replace(b"\n", b","))
+    found: list[Any] = from_json((b"[%s]" % lines[:-1].replace(b"\n", b",")).decode())
     return found
 
 
@@ -144,7 +146,9 @@ class Lines:
 
     def close(self) -> None:
         reader, self._reader = self._reader, None
-        if reader:
+        if reader and self._process != self._peers.name:
+            reader.link.close()
+        elif reader:
             self._peers.finish(self.address, reader)
 
     __del__ = close
@@ -158,7 +162,7 @@ class Lines:
         except BaseException as why:
             # An interrupted read may have lost bytes.
             self.close()
-            if isinstance(why, OSError):
+            if isinstance(why, ConnectionError):
                 raise self._peers.failed(self.address, why, True) from None
             raise
         if not lines:
@@ -340,8 +344,16 @@ class Watcher:
         self._ready: deque[Changes[Any]] = deque()
         self._begun: deque[Change[Any]] = deque()
         """The rest of a batch that is passed on row by row."""
+        self._mutex = Mutex()
+        self._is_closed = False
 
     def close(self) -> None:
+        """Ends the watch. A thread or task that is waiting for changes disconnects by itself."""
+        self._is_closed = True
+        if not self._mutex.is_held():
+            self._disconnect()
+
+    def _disconnect(self) -> None:
         lines, self._lines, self._rows = self._lines, None, []
         if lines:
             lines.close()
@@ -364,17 +376,25 @@ class Watcher:
         except MALFORMED as why:
             raise Fault(f"a peer sent an invalid row: {why!r}", True) from None
 
-    def change(self) -> Steps[Change[Any]]:
-        while not self._begun:
-            self._begun.extend((yield from self.batch()).rows)
-        return self._begun.popleft()
+    def change(self) -> Steps[Change[Any] | None]:
+        """Returns `None` once the watch is closed."""
+        return self._mutex.hold(self._change())
 
-    def batch(self) -> Steps[Changes[Any]]:
-        if self._begun:
+    def batch(self) -> Steps[Changes[Any] | None]:
+        """Returns `None` once the watch is closed."""
+        return self._mutex.hold(self._batch())
+
+    def _change(self) -> Steps[Change[Any] | None]:
+        while not self._begun and (batch := (yield from self._batch())):
+            self._begun.extend(batch.rows)
+        return None if self._is_closed else self._begun.popleft()
+
+    def _batch(self) -> Steps[Changes[Any] | None]:
+        if self._begun and not self._is_closed:
             rest, self._begun = list(self._begun), deque()
             return Changes(rest[-1].closed, rest)
         peers = self._peers
-        while not self._ready:
+        while not self._ready and not self._is_closed:
             try:
                 if self._lines is None:
                     until = monotonic() + WATCH_SILENCE_SECONDS
@@ -393,11 +413,18 @@ class Watcher:
                     self._query = replace(self._query, table_id=self._lines.table_id)
                 self._take(lines)
             except Fault as fault:
-                self.close()
+                self._disconnect()
                 peers.suspect()
                 if self._ready:
                     break
                 _check_token(fault)
                 yield Sleep(requests.Backoff(0.2).next())
+            except BaseException:
+                # Lines may have been read, but not taken.
+                self._disconnect()
+                raise
+        if self._is_closed:
+            self._disconnect()
+            return None
         self._tried = 0
         return self._ready.popleft()

@@ -12,12 +12,13 @@ from time import monotonic
 
 from ..errors import Collision, Contention, HistoryGone, Invalid, Stale
 from . import rows
-from .batch import Op, op
+from .batch import Op, Unchanged, op
 from .cache import Name
 from .effects import Sleep, Steps
+from .ownership import Owner
 from .peers import Peers, after_seen
 from .requests import Backoff
-from .values import Expires, Key, State, TableName
+from .values import Expires, Key, Row, State, TableName, key_text
 
 
 class Run:
@@ -33,13 +34,16 @@ class Run:
         self.writes: dict[Name, Op] = {}
         self.overtaken = False
         self.predates_lock = False
-        self.create_undone = False
+        self.undone: dict[Name, Op] = {}
+        """The creations of rows that were then deleted. The rows must still not have existed."""
+        self.owner = Owner("transaction")
         self.done = False
 
     def is_torn(self) -> bool:
         return self.predates_lock or self.span is not None and self.span[1] < self.span[0]
 
     def _check_running(self) -> None:
+        self.owner.check()
         if self.done:
             raise Invalid("transaction", "it has ended; use it only inside its function")
 
@@ -93,27 +97,46 @@ class Run:
         self, table: TableName, key: Key, kind: str, value: object = None, expires: Expires = None
     ) -> None:
         self._check_running()
-        new = op(table, key, kind, value, None, expires)
-        name = (table.name, new.key)
+        stored_key = op(table, key, "hold").key
+        name = (table.name, stored_key)
+        new = op(table, key, kind, value, None, expires, self._row_read(table, name))
         before = self.writes[name].kind if name in self.writes else None
+        if kind == "create" and before in ("create", "update"):
+            detail = f"This transaction has already written the row {key_text(new.key)!r}."
+            raise Collision(409, "collision", detail, "")
         if (before, kind) == ("create", "delete"):
-            # Nothing is left to write, but the row must not have existed. If it was missing, it is
-            # held. If it existed, the creation stays and fails.
-            if name not in self.reads:
-                self.create_undone = True
-            elif self.reads[name][1].raw is None:
-                del self.writes[name]
-            return
+            self.undone[name] = self.writes[name]
         *ttl, last = (new.expires or "").split() or [""]
         if before and (last == "if-new" or last == "keep" and not ttl):
             # These TTL modes refer to this transaction's earlier write, which is never sent.
             own = " ".join(ttl) or None
             new = new._replace(expires=own if before == "delete" else self.writes[name].expires)
-        if (before, kind) == ("create", "update"):
+        if kind != "delete" and (before == "create" or name in self.undone):
+            self.undone.pop(name, None)
             kind = "create"
         elif (before, kind) == ("delete", "create"):
             kind = "update"
         self.writes[name] = new._replace(kind=kind)
+
+    def _row_read(self, table: TableName, name: Name) -> Unchanged:
+        """The row as the function has last seen it, whose unknown fields a model must keep."""
+        if table._model is None or name not in self.reads:
+            return None
+        own = self.writes.get(name)
+        state = State(own.raw, 0, 0) if own else self.reads[name][1]
+        return Row(None, key_text(name[1]), state.raw, 0, 0, None) if state.raw else None
+
+    def resolve_undone(self) -> None:
+        """Leaves only the precondition of each row that was created and then deleted."""
+        for name, create in self.undone.items():
+            if name not in self.reads:
+                why = "cannot create and then delete a row without reading it first"
+                raise Invalid("transaction", why)
+            if self.reads[name][1].raw is None:
+                # The row is now held, like any other that was only read.
+                del self.writes[name]
+            else:
+                self.writes[name] = create
 
     def is_current(self) -> Steps[bool]:
         """Whether a run that only read has seen every write acknowledged before it began.
@@ -177,18 +200,18 @@ class Runs:
     def excuses(self, run: Run) -> Steps[bool]:
         """Returns whether to ignore the function's exception and retry."""
         run.done = True
-        if run.is_torn() or run.overtaken and self._number < self._tries:
+        is_excused = run.is_torn() or run.overtaken and self._number < self._tries
+        if is_excused and run.owner.is_current():
             yield from self._pause()
             return True
         return False
 
     def ends(self, run: Run) -> Steps[bool]:
         """Commits or validates a completed attempt, and returns whether it succeeded."""
+        run.owner.check()
         run.done = True
         if not run.is_torn():
-            if run.create_undone:
-                why = "cannot create and then delete a row without reading it first"
-                raise Invalid("transaction", why)
+            run.resolve_undone()
             if not run.writes:
                 # A read at a cell-wide timestamp cannot conflict, so it may exceed `tries`.
                 self._settled = not (yield from run.is_current())

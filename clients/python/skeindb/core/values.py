@@ -2,22 +2,24 @@
 
 from __future__ import annotations
 
-import json
 import re
 from binascii import a2b_base64
 from dataclasses import dataclass, field
-from datetime import datetime, timedelta, timezone
+from datetime import date, datetime, timedelta, timezone
 from functools import cached_property
 from typing import Any, Generic, Literal, NamedTuple, TypeVar
 from urllib.parse import quote_from_bytes
 from uuid import UUID
 
 from ..errors import Decode, Invalid
-from .models import Opaque, check_model, load, to_json
+from .exact_json import from_json
+from .jsonable import Opaque
+from .models import MISMATCH, check_model, load
+from .preserving import replacement_json, stored_json
 
 V = TypeVar("V")
 Key = str | bytes | UUID
-Time = int | datetime
+Time = int | datetime | date | str
 Duration = str | int | timedelta
 Expires = Duration | datetime | None
 
@@ -273,12 +275,35 @@ def whole(what: str, number: object, least: int = 0) -> int:
     return number
 
 
+def _parse_time(what: str, text: str) -> int | datetime:
+    try:
+        if text.isdecimal():
+            return int(text)
+        if text.endswith("ago") and (age := seconds(text[:-3].strip())) is not None:
+            return datetime.now(timezone.utc) - timedelta(seconds=age)
+        time = datetime.fromisoformat(text.replace("Z", "+00:00"))
+    except (ValueError, OverflowError):
+        forms = "'2026-01-31', '2026-01-31T12:00:00Z' or '5m ago'"
+        raise Invalid(what, f"expected a time such as {forms}, but got {text!r}") from None
+    return time if time.tzinfo else time.replace(tzinfo=timezone.utc)
+
+
 def timestamp(what: str, time: Time) -> int:
-    """Converts to microseconds. As elsewhere in Python, a naive `datetime` is in local time."""
-    if isinstance(time, datetime):
+    """Converts to microseconds. As elsewhere in Python, a naive `datetime` is in local time.
+
+    As on the command line, a `date` and text without an offset are in UTC.
+    """
+    if isinstance(time, str):
+        time = _parse_time(what, time)
+    if isinstance(time, date):
+        if not isinstance(time, datetime):
+            time = datetime(time.year, time.month, time.day, tzinfo=timezone.utc)
         if time.year < 1970:
             raise Invalid(what, f"{time} is before 1970")
-        time = (time.astimezone(timezone.utc) - _EPOCH) // timedelta(microseconds=1)
+        try:
+            time = (time.astimezone(timezone.utc) - _EPOCH) // timedelta(microseconds=1)
+        except (ValueError, OverflowError) as why:
+            raise Invalid(what, f"{time} cannot be converted to UTC: {why}") from None
     return whole(what, time)
 
 
@@ -322,7 +347,8 @@ def condition(unchanged: Row[Any] | Missing | Version[Any] | int) -> int:
     return whole("unchanged", unchanged)
 
 
-def encode(value: object) -> Blob:
+def encode(value: object, model: Any = None, replaced: Any = None) -> Blob:
+    """`replaced` is the JSON that the row had when it was read through `model`, if known."""
     if isinstance(value, Large):
         raise Invalid("value", "a Large is only a placeholder; use download and upload")
     if isinstance(value, Blob):
@@ -333,8 +359,11 @@ def encode(value: object) -> Blob:
         raw = Blob(bytes(value), OCTETS)
     else:
         try:
-            raw = Blob(to_json(value).encode(), JSON)
-        except (TypeError, ValueError, OverflowError, RecursionError) as why:
+            if replaced is None:
+                raw = Blob(stored_json(value).encode(), JSON)
+            else:
+                raw = Blob(replacement_json(value, model, replaced).encode(), JSON)
+        except MISMATCH as why:
             raise Invalid("value", f"it cannot be encoded as JSON: {why}") from None
     if VALUE_BYTES_MAX < len(raw.data):
         size = len(raw.data)
@@ -348,13 +377,13 @@ def decode(raw: Blob | Large) -> Any:
     if raw.content_type != JSON:
         return raw.data if raw.content_type == OCTETS else raw
     try:
-        return json.loads(raw.data.decode())
-    except ValueError as why:
+        return from_json(raw.data.decode())
+    except (ValueError, RecursionError) as why:
         raise Decode(f"cannot decode the value from JSON: {why}") from None
 
 
 # The exceptions that the functions below raise for a malformed row.
-MALFORMED = (ValueError, KeyError, TypeError, AttributeError)
+MALFORMED = (ValueError, KeyError, TypeError, AttributeError, RecursionError)
 
 
 def blob_of(row: dict[str, Any]) -> Blob | Large:

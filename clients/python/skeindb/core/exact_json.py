@@ -1,0 +1,125 @@
+"""JSON text with exact numbers: a number that a float cannot hold keeps its source text."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable
+from decimal import Decimal, InvalidOperation
+from typing import Any
+
+
+class ExactFloat(float):
+    """A stored number with more digits than a float has. It is written back with all of them.
+
+    `str` returns those digits, so `Decimal(str(number))` is exact. Arithmetic yields plain floats.
+    """
+
+    __slots__ = ("_text",)
+    _text: str
+
+    def __new__(cls, text: str) -> ExactFloat:
+        self = super().__new__(cls, text)
+        self._text = text
+        return self
+
+    def __repr__(self) -> str:
+        return self._text
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return ExactFloat, (self._text,)
+
+
+def parse_float(text: str) -> float:
+    """Converts a JSON number to a plain float, unless that would be written as another number."""
+    number = float(text)
+    # A float of normal magnitude holds any 15 digits.
+    if len(text) <= 16 and 1e-300 < abs(number) < 1e15 or repr(number) == text:
+        return number
+    try:
+        return number if Decimal(repr(number)) == Decimal(text) else ExactFloat(text)
+    except InvalidOperation:
+        return ExactFloat(text)
+
+
+def _reject_constant(text: str) -> None:
+    raise ValueError(f"{text} is not a JSON number")
+
+
+_decode = json.JSONDecoder(parse_constant=_reject_constant).decode
+_decode_exactly = json.JSONDecoder(parse_float=parse_float, parse_constant=_reject_constant).decode
+_DIGITS_AS_ZEROS = bytes.maketrans(b"123456789.E", b"0000000000e")
+
+
+def from_json(text: str) -> Any:
+    # In a long text, a search for long numbers and exponents is faster than a call per number.
+    if 512 < len(text):
+        shape = text.encode().translate(_DIGITS_AS_ZEROS)
+        if b"0" * 17 not in shape and b"0e" not in shape:
+            return _decode(text)
+    return _decode_exactly(text)
+
+
+_LEAVES = frozenset({str, int, float, bool, type(None)})
+
+
+class _HasExactFloat(Exception):
+    """The standard encoder would round a number in this value."""
+
+
+def _check(value: Any) -> Any:
+    """Finds what the standard encoder changes silently: long numbers, and keys of other types."""
+    if isinstance(value, dict):
+        for name, it in value.items():
+            if not isinstance(name, str):
+                raise _key_error(name)
+            if type(it) not in _LEAVES:
+                _check(it)
+    elif isinstance(value, (list, tuple)):
+        if not _LEAVES.issuperset(map(type, value)):
+            for it in value:
+                _check(it)
+    elif type(value) is ExactFloat:
+        raise _HasExactFloat
+    return value
+
+
+def _key_error(name: object) -> TypeError:
+    return TypeError(f"the key {name!r} is not a string, and would be read back as one")
+
+
+def encoder(convert: Callable[[Any], Any]) -> Callable[[Any], str]:
+    """Returns a function that encodes values. `convert` replaces a type that JSON does not have.
+
+    A circular value raises `RecursionError`.
+    """
+    standard = json.JSONEncoder(
+        ensure_ascii=False,
+        check_circular=False,
+        allow_nan=False,
+        separators=(",", ":"),
+        default=lambda it: _check(convert(it)),
+    ).encode
+
+    def member(name: object, value: Any) -> str:
+        if not isinstance(name, str):
+            raise _key_error(name)
+        return f"{standard(name)}:{exactly(value)}"
+
+    def exactly(value: Any) -> str:
+        if type(value) is ExactFloat:
+            return repr(value)
+        if isinstance(value, dict):
+            return f"{{{','.join([member(*it) for it in value.items()])}}}"
+        if isinstance(value, list | tuple):
+            return f"[{','.join([exactly(it) for it in value])}]"
+        if value is None or isinstance(value, str | int | float):
+            return standard(value)
+        return exactly(convert(value))
+
+    def encode(value: Any) -> str:
+        try:
+            return standard(_check(value))
+        except _HasExactFloat:
+            return exactly(value)
+
+    return encode

@@ -1,0 +1,172 @@
+"""Lets an instance of a model carry its origin: the stored JSON that it was loaded from.
+
+As with the unknown fields of Protocol Buffers, the origin follows the instance through copies, and
+takes no part in comparisons. `preserving` uses it when the instance is written.
+"""
+
+from __future__ import annotations
+
+import re
+from collections import deque
+from collections.abc import Callable
+from dataclasses import InitVar, dataclass, fields, is_dataclass
+from datetime import datetime
+from functools import lru_cache, partial
+from typing import Any
+from uuid import UUID
+
+from .jsonable import is_pydantic, jsonable
+
+SEQUENCES = (list, tuple, deque)
+
+_TIME_TEXT = re.compile(r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d\.\d{6}Z?")
+_UUID_TEXT = re.compile(r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}")
+_ORIGIN = "_skein_origin"
+_COMPARISONS = "__eq__", "__lt__", "__le__", "__gt__", "__ge__"
+
+
+def origin_of(value: Any) -> Any:
+    """The JSON that an instance was loaded from, or `None`."""
+    return getattr(getattr(value, "__pydantic_fields_set__", value), _ORIGIN, None)
+
+
+def declared_type(value: Any) -> Any:
+    """The class of a value, or the dataclass for which its class is the carrier."""
+    return vars(type(value)).get("_skein_model", type(value))
+
+
+def is_verbatim(loaded: Any, stored: Any) -> bool:
+    """Whether a loaded field would be written as it was stored."""
+    if loaded is stored:
+        return True
+    # These two are common, and slow to format.
+    if type(loaded) is datetime:
+        return bool(_TIME_TEXT.fullmatch(stored))
+    if type(loaded) is UUID:
+        return bool(_UUID_TEXT.fullmatch(stored))
+    if type(stored) is list and isinstance(loaded, SEQUENCES):
+        return all(map(is_verbatim, loaded, stored))
+    if type(stored) is dict:
+        # An instance of a model has its own origin.
+        return type(loaded) is not dict or all(map(is_verbatim, loaded.values(), stored.values()))
+    written = loaded if isinstance(loaded, (str, int, float)) else jsonable(loaded)
+    return isinstance(written, type(stored)) and bool(written == stored)
+
+
+@dataclass
+class _OriginField:
+    """`dataclasses.replace` copies this pseudo-field, whereas `fields` and `asdict` omit it."""
+
+    _skein_origin: InitVar[Any] = None
+
+
+def _state(instance: Any) -> dict[str, Any]:
+    names = [it.name for it in fields(instance) if hasattr(instance, it.name)]
+    return {**getattr(instance, "__dict__", {}), **{it: getattr(instance, it) for it in names}}
+
+
+def _set_state(instance: Any, state: dict[str, Any]) -> None:
+    for name, value in state.items():
+        object.__setattr__(instance, name, value)
+
+
+def _as_declared(value: Any) -> Any:
+    if (model := declared_type(value)) is type(value):
+        return value
+    _set_state(bare := object.__new__(model), _state(value))
+    return bare
+
+
+def _comparison(method: Callable[[Any, Any], Any]) -> Callable[[Any, Any], Any]:
+    """The comparisons of a dataclass demand that both sides have the same class."""
+    return lambda self, other: method(_as_declared(self), _as_declared(other))
+
+
+def _blank(model: Any) -> Any:
+    return object.__new__(_carrier_class(model))
+
+
+@lru_cache(maxsize=1024)
+def _carrier_class(model: Any) -> type:
+    """A subclass, because `dataclasses.replace` keeps nothing but the class and the fields."""
+
+    def initialise(self: Any, /, *arguments: Any, _skein_origin: Any = None, **named: Any) -> None:
+        model.__init__(self, *arguments, **named)
+        object.__setattr__(self, _ORIGIN, _skein_origin)
+
+    def reduce(self: Any, protocol: int) -> tuple[Any, ...]:
+        return _blank, (model,), {**_state(self), _ORIGIN: origin_of(self)}
+
+    members = {
+        "__module__": model.__module__,
+        "__qualname__": model.__qualname__,
+        "__slots__": (_ORIGIN,),
+        "__dataclass_fields__": {**model.__dataclass_fields__, **_OriginField.__dataclass_fields__},
+        "__init__": initialise,
+        "__hash__": model.__hash__,
+        "__reduce_ex__": reduce,
+        "__setstate__": _set_state,
+        "_skein_model": model,
+    }
+    for name in _COMPARISONS:
+        if (method := getattr(model, name)) is not getattr(object, name):
+            members[name] = _comparison(method)
+    return type(model.__name__, (model,), members)
+
+
+def carrier(model: Any, stored: Any) -> Callable[..., Any]:
+    """Returns a constructor for an instance of a dataclass that has the origin `stored`."""
+    return partial(_carrier_class(model), _skein_origin=stored)
+
+
+class _FieldsSet(set[str]):
+    """Pydantic copies and pickles an instance's set of assigned fields, but never dumps it."""
+
+    _skein_origin: Any
+
+
+@lru_cache(maxsize=1024)
+def _attributes(model: Any) -> dict[str, str]:
+    """Maps the names that the fields of a model can have in JSON to their attributes."""
+    if not is_pydantic(model):
+        return {it.name: it.name for it in fields(model)}
+    names = {name: name for name in model.model_fields}
+    for name, it in model.model_fields.items():
+        aliases = getattr(it.validation_alias, "choices", [it.validation_alias])
+        names |= {alias: name for alias in (*aliases, it.serialization_alias) if type(alias) is str}
+    return names
+
+
+def content(value: Any) -> Any:
+    """Unwraps pydantic's `RootModel`, which has no level of its own in JSON."""
+    return content(value.root) if getattr(value, "__pydantic_root_model__", False) else value
+
+
+def members(value: Any, names: dict[str, Any]) -> dict[str, Any]:
+    """The parts of a value that correspond to the members of its JSON object."""
+    if isinstance(value, dict):
+        # Keys of other types have become strings, so they are matched by position.
+        is_by_position = len(value) == len(names) and value.keys() != names.keys()
+        return dict(zip(names, value.values(), strict=True)) if is_by_position else value
+    if is_pydantic(type(value)) or is_dataclass(value):
+        attributes = _attributes(declared_type(value))
+        return {name: getattr(value, attributes[name], None) for name in names.keys() & attributes}
+    return {}
+
+
+def attach(value: Any, stored: Any) -> None:
+    """Gives each pydantic instance in a freshly loaded value its origin."""
+    if is_pydantic(type(value)):
+        assigned = _FieldsSet(value.__pydantic_fields_set__)
+        assigned._skein_origin = stored
+        object.__setattr__(value, "__pydantic_fields_set__", assigned)
+    if type(stored) is dict:
+        nested = [name for name, it in stored.items() if type(it) in (dict, list)]
+        if nested and (parts := members(content(value), stored)):
+            for name in nested:
+                attach(parts.get(name), stored[name])
+    elif type(stored) is list and isinstance(value := content(value), SEQUENCES):
+        if len(value) == len(stored):
+            for it, origin in zip(value, stored, strict=True):
+                if type(origin) in (dict, list):
+                    attach(it, origin)

@@ -1,0 +1,194 @@
+"""Concurrent workflows, on a real server. Each sleep and each failed attempt causes a replay."""
+
+import asyncio
+import sys
+import threading
+from contextlib import suppress
+
+import pytest
+from cell import eventually
+
+import skein_app
+import skeindb
+from skeindb.testing import Server
+
+needs_311 = pytest.mark.skipif(sys.version_info < (3, 11), reason="new in Python 3.11")
+app = skein_app.App("flows")
+ran = []
+
+
+def work(flow, name, seconds=0):
+    async def function():
+        await asyncio.sleep(seconds)
+        ran.append(name)
+        return name
+
+    return flow.step(name, function)
+
+
+async def after(flow, duration, name):
+    await flow.sleep(duration)
+    return await work(flow, name)
+
+
+def unavailable():
+    raise OSError("the bank is down")
+
+
+@app.handler
+async def ready(_, flow):
+    return True
+
+
+@app.handler
+async def race(_, flow):
+    tasks = [asyncio.create_task(it) for it in (flow.sleep("1d"), work(flow, "a"), work(flow, "b"))]
+    done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+    return [it.result() for it in done]
+
+
+@app.handler
+async def overlap(_, flow):
+    return await asyncio.gather(
+        after(flow, "600ms", "a"), after(flow, "50ms", "b"), work(flow, "c")
+    )
+
+
+@app.handler
+async def in_order(_, flow):
+    tasks = [asyncio.create_task(after(flow, f"{n}ms", str(n))) for n in (300, 100, 200)]
+    return [await it for it in asyncio.as_completed(tasks)]
+
+
+@app.handler
+async def deadlines(_, flow):
+    results = [await asyncio.wait_for(work(flow, "quick"), 3600)]
+    for operation in (
+        lambda: after(flow, "1d", "late"),
+        lambda: flow.step("retried", unavailable, delay="5m"),
+        lambda: work(flow, "slow", 3600),
+        lambda: flow.call("flows@forever"),
+    ):
+        try:
+            await asyncio.wait_for(operation(), 0.05)
+        except asyncio.TimeoutError:
+            results.append("timed out")
+    await asyncio.sleep(0.01)
+    return results
+
+
+@app.handler
+async def forever(_, flow):
+    await asyncio.sleep(86_400)
+
+
+@app.handler
+async def calls(_, flow):
+    async def failing():
+        with suppress(skein_app.Error):
+            await flow.call("flows@refusing")
+        return "failed"
+
+    return await asyncio.gather(flow.call("flows@ready"), failing(), flow.call("flows@ready"))
+
+
+@app.handler
+def refusing(_, db):
+    raise skein_app.Refused(402, "declined")
+
+
+@app.handler
+async def group(_, flow):
+    async def refuse():
+        raise skein_app.Refused(402, "declined")
+
+    async with asyncio.timeout(3600), asyncio.TaskGroup() as tasks:
+        tasks.create_task(refuse())
+        tasks.create_task(work(flow, "charge"))
+
+
+@app.handler
+async def forgotten(_, flow):
+    asyncio.create_task(work(flow, "a"))
+    asyncio.create_task(flow.sleep("1d"))
+
+
+@app.handler
+async def unordered(_, flow):
+    return [await it for it in asyncio.as_completed([work(flow, "a")])]
+
+
+@app.handler
+async def threaded(_, flow):
+    with suppress(Exception):
+        await asyncio.to_thread(ran.append, "thread")
+
+
+@app.handler
+def exact(_, db):
+    db.put("rows", "a", {**db.get("rows", "a"), "n": 2})
+
+
+@pytest.fixture(scope="module")
+def flows():
+    def serve(url):
+        with suppress(skein_app.Error):
+            app.serve(url, threads=2)
+
+    with Server() as server, skeindb.connect(server.url, timeout=60) as db:
+        db.create_table("rows")
+        (worker := threading.Thread(target=serve, args=(server.admin_url,), daemon=True)).start()
+        eventually(lambda: db.call("flows", "ready"))
+        yield db
+        server.command("app", "remove", "flows")
+        worker.join(60)
+
+
+@pytest.fixture
+def run(flows):
+    ran.clear()
+    return lambda handler: flows.call("flows", handler)
+
+
+def test_the_losers_of_a_race_neither_run_nor_delay_the_winner(run):
+    assert run("race") == ran == ["a"]
+
+
+def test_sleeps_overlap_each_other_and_steps(run):
+    assert run("overlap") == ["a", "b", "c"]
+    assert sorted(ran) == ["a", "b", "c"] and ran.index("b") < ran.index("a")
+    assert run("in_order") == ["100", "200", "300"]
+
+
+def test_timeouts_end_sleeps_retries_steps_and_calls(run):
+    assert run("deadlines") == ["quick", *["timed out"] * 4]
+    assert ran == ["quick"]
+
+
+def test_calls_overlap(run):
+    assert run("calls") == [True, "failed", True]
+
+
+@needs_311
+def test_a_task_group_cancels_its_steps_and_passes_on_a_refusal(run):
+    with pytest.raises(skeindb.AppRefused, match="declined"):
+        run("group")
+    assert ran == []
+
+
+def test_a_step_that_nothing_awaits_still_runs(run):
+    assert run("forgotten") is None and ran == ["a"]
+
+
+@pytest.mark.parametrize("handler, why", [("unordered", "create_task"), ("threaded", "flow.step")])
+def test_what_cannot_be_replayed_is_rejected(run, handler, why):
+    with pytest.raises(skeindb.AppFailed, match=why):
+        run(handler)
+    assert ran == []
+
+
+def test_a_handler_keeps_long_numbers(flows, run):
+    text = b'{"x":0.1000000000000000055511151231257827,"n":1}'
+    flows.table("rows").put("a", skeindb.Blob(text, "application/json"))
+    run("exact")
+    assert flows.table("rows").get("a").raw.data == text.replace(b'"n":1', b'"n":2')

@@ -4,5 +4,6 @@
 
 pub mod epochs;
 pub mod group;
+pub mod restrictions;
 pub mod state;
 pub mod watermarks;

@@ -261,7 +261,10 @@ async fn document(
 ) -> HttpResult<GeoDocument> {
     let limit = BodyLimit { what: "A group document", bytes_max: FACT_BYTES_MAX };
     let body = read_body(view.config(), body, limit, headers.expects_continue).await?;
-    serde_json::from_slice(&body).map_err(|why| {
+    let text = skein_files::read_text_from(&body[..], u64::MAX).map_err(|why| {
+        Problem::new(Kind::InvalidGroup, format!("The group document is not text: {why}. Nothing changed."))
+    })?;
+    serde_json::from_str(&text).map_err(|why| {
         Problem::new(
             Kind::InvalidGroup,
             format!("The body is not a valid group document: {why}. Nothing changed."),

@@ -4,27 +4,30 @@
 mod checking;
 mod copies;
 mod full_sync;
+mod history_gaps;
 mod inside;
 mod latest;
 mod link;
 mod listing;
 mod progress;
 mod receipts;
+mod records;
 mod rollback;
 mod runner;
 mod scheduled_check;
 mod source;
 mod stalls;
 mod survey;
+mod unique_indexes;
+mod versions;
 mod writers;
 
 pub use copies::CopiesPlan;
 
-use crate::rules::messages::{
-    LinkReply, LinkRequest, LinkResponse, Links, Question, RESPONSE_BYTES_MAX, pack, unpack,
-};
+use crate::rules::messages::{LinkReply, LinkRequest, LinkResponse, Links, Question};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
+use history_gaps::GapCache;
 use receipts::ReceiptBooks;
 use rollback::ProcessHistory;
 use skein_api::geo::document::GeoDocument;
@@ -37,11 +40,11 @@ use skein_cohort::RequestError;
 use skein_model::large::{CHUNK_BYTES, UploadId};
 use skein_model::system_tables::{DIVERGENT_WRITES, GEO_PROGRESS};
 use skein_model::{KeyRange, Pick, Refusal, RowOp, TableId, TxClock};
-use skein_storage::blocking;
 use skein_values::{FETCHED_AT_ONCE, LargeRow, UploadError, Values};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout_at};
+use versions::PreviousReleases;
 
 /// Why an operation on a replication group failed.
 #[derive(Debug, thiserror::Error)]
@@ -96,6 +99,14 @@ pub struct Geo {
     links: Arc<dyn Links>,
     receipts: Arc<ReceiptBooks>,
     history: Arc<ProcessHistory>,
+    caches: Arc<Caches>,
+}
+
+/// What a peer remembers in order to save requests.
+#[derive(Default)]
+struct Caches {
+    gaps: GapCache,
+    releases: PreviousReleases,
 }
 
 impl std::ops::Deref for Geo {
@@ -112,8 +123,9 @@ impl Geo {
     pub fn start(cell: Cell, links: Arc<dyn Links>) -> Geo {
         let (receipts, history) =
             (Arc::<ReceiptBooks>::default(), Arc::new(ProcessHistory::new(cell.wall())));
-        cell.start_job(runner::Replicate::new(links.clone(), receipts.clone(), history.clone()));
-        Geo { values: Values::new(cell), links, receipts, history }
+        let geo = Geo { values: Values::new(cell), links, receipts, history, caches: Arc::default() };
+        geo.start_job(runner::Replicate::new(&geo));
+        geo
     }
 
     /// Returns a copy that uses a different handle on the cell, such as one that acts on behalf of
@@ -244,17 +256,9 @@ impl Geo {
         let request =
             LinkRequest { from: self.cell(), to: member.cell, layout: digest(&layout), known, question };
         let began = Instant::now();
-        let request = pack(&request);
-        let sent = request.len();
-        let response = timeout_at(deadline, self.links.ask(&group.name, cell, member, request)).await;
-        let response =
-            response.unwrap_or_else(|_| Err(format!("no response within {:.1?}", began.elapsed())));
-        let response = response.map_err(failed)?;
-        let bytes = (sent + response.len()) as u64;
-        let reply =
-            blocking(move || unpack::<Result<LinkReply, String>>(&response, RESPONSE_BYTES_MAX).flatten())
-                .await;
-        let reply = reply.map_err(|error| error.to_string()).flatten().map_err(failed)?;
+        let reply = timeout_at(deadline, self.exchange(&group.name, cell, member, request)).await;
+        let reply = reply.unwrap_or_else(|_| Err(format!("no response within {:.1?}", began.elapsed())));
+        let reply = reply.flatten().map_err(failed)?;
         self.check_history(group, reply.state.seen_of(self.home().site)).await?;
         if let Some(lineage) = &reply.lineage {
             let mut learned = group.clone();
@@ -273,7 +277,7 @@ impl Geo {
         match &reply.answer {
             LinkResponse::OtherLayout(theirs) => Err(failed(layout.difference(theirs, cell))),
             _ if lengths != [group.ranges.len(); 3] => Err(GeoError::wrong_response(cell)),
-            _ => Ok(LinkReply { bytes, ..reply }),
+            _ => Ok(reply),
         }
     }
 
@@ -297,14 +301,20 @@ impl Geo {
         self.commit(ops).await
     }
 
-    /// Like [`Geo::commit_copies`], for rows that need not be written atomically.
+    /// Like [`Geo::commit_copies`], for rows that need not be written atomically. Each transaction
+    /// records a gap in the history of the table `skipped`.
     async fn commit_separate_copies(
         &self,
         group: &GeoGroup,
         source: &str,
         ops: Vec<RowOp>,
+        skipped: Option<TableId>,
     ) -> Result<(), GeoError> {
-        commit_in_parts(ops, &|ops| Box::pin(self.commit_copies(group, source, ops))).await
+        commit_in_parts(ops, &|mut ops| {
+            ops.extend(skipped.map(|table| history_gaps::record(group, table)));
+            Box::pin(self.commit_copies(group, source, ops))
+        })
+        .await
     }
 
     /// Fetches a chunk of a large value from another cell, subject to the group's rate limit.

@@ -33,6 +33,9 @@ pub struct RangePlan {
     pub id: TableId,
     /// Whether the range is new in this cell.
     pub is_new: bool,
+    /// Whether this cell joins as a read-only replica, so that the writer's rows replace its own.
+    #[serde(default)]
+    pub is_replaced: bool,
     /// The range's row count in this cell. `None` if counting timed out.
     pub rows: Option<u64>,
     /// The total size of the keys and values, extrapolated from the first rows.

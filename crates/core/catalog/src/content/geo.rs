@@ -4,6 +4,7 @@ use crate::command::{Refusal, Subject};
 use crate::geo::group::WriterChange;
 use crate::geo::state::GeoChange;
 use crate::state::CatalogState;
+use skein_model::CellVersion;
 
 /// Applies a change to a replication group and returns the new state, or `None` if nothing changed.
 pub(crate) fn change(
@@ -26,6 +27,10 @@ pub(crate) fn change(
         .geo
         .change(group, change, before.home(), &before.schema)
         .map_err(|detail| Refusal::BadGroup { detail })?;
+    if before.has(CellVersion::V0_10) && matches!(change, GeoChange::Put { .. }) {
+        let checked = state.geo.check_unique_indexes(&before.schema, (&before.geo, &before.schema));
+        checked.map_err(|detail| Refusal::BadGroup { detail })?;
+    }
     Ok((state.geo != before.geo).then_some(state))
 }
 

@@ -65,6 +65,11 @@ impl Epochs {
         self.0.values().next_back().map_or("", |epoch| &epoch.writer)
     }
 
+    /// The writers of all epochs.
+    pub fn writers(&self) -> impl Iterator<Item = &str> {
+        self.0.values().map(|epoch| &epoch.writer[..])
+    }
+
     /// Whether the current writer has started accepting writes.
     pub fn is_open(&self) -> bool {
         self.0.values().next_back().is_some_and(|epoch| epoch.start.is_some())
@@ -132,6 +137,19 @@ impl Epochs {
     pub fn needed(&self) -> BTreeMap<&str, TxClock> {
         // If a writer has several epochs, the latest comes last and takes precedence.
         self.ends().into_values().filter_map(|(writer, end)| Some((writer, end?))).collect()
+    }
+
+    /// The start of a cell's first epoch that follows an epoch whose writes have not all arrived.
+    /// `has_arrived` takes the writer and the end of an epoch.
+    pub(super) fn start_after_missing_writes(
+        &self,
+        cell: &str,
+        has_arrived: impl Fn(&str, TxClock) -> bool,
+    ) -> Option<TxClock> {
+        let ends = self.ends().into_iter();
+        let later =
+            ends.skip_while(|(_, (writer, end))| end.is_none_or(|end| has_arrived(writer, end))).skip(1);
+        later.filter(|(_, (writer, _))| *writer == cell).find_map(|(id, _)| self.0.get(&id)?.start)
     }
 
     /// The timestamp ranges that contain divergent writes.

@@ -4,6 +4,7 @@ use super::epochs::{DivergentSpan, Epochs};
 use super::watermarks::Watermarks;
 use serde::{Deserialize, Serialize};
 use skein_api::geo::document::{GeoDocument, Layout, Share};
+use skein_model::apps::RecordKey;
 use skein_model::{KeyRange, Origin, SiteId, TableId, TxClock};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -68,7 +69,8 @@ pub struct GeoRange {
     /// The timestamp after which row versions are included in the origin index. `None` until the
     /// first fence is set.
     pub indexed_after: Option<TxClock>,
-    /// Whether the initial copy is complete, or reads need not wait for it.
+    /// Whether the initial copy is complete, or reads need not wait for it. A later full sync of a
+    /// read-only range clears the flag while it changes the rows.
     pub filled: bool,
     /// The writer epochs; `None` if all cells accept writes to the range.
     pub epochs: Option<Epochs>,
@@ -168,6 +170,21 @@ impl GeoRange {
         self.cleaning.is_some() && self.epochs.as_ref().is_some_and(is_valid)
     }
 
+    /// Whether the rows come from the backup of a member of the group.
+    pub fn is_restored(&self) -> bool {
+        self.discarded_until != TxClock::ZERO
+    }
+
+    /// Whether another cell has written the range at any time, or may write it now.
+    pub fn has_had_other_writer(&self, me: &str) -> bool {
+        self.epochs.as_ref().is_none_or(|epochs| epochs.writers().any(|writer| writer != me))
+    }
+
+    /// Whether a cell has never been allowed to write the range.
+    pub fn is_only_read_by(&self, cell: &str) -> bool {
+        self.epochs.as_ref().is_some_and(|epochs| epochs.writers().all(|writer| writer != cell))
+    }
+
     /// The timestamp ranges that contain divergent writes.
     pub fn divergent_spans(&self) -> Vec<DivergentSpan> {
         self.epochs.as_ref().map(Epochs::divergent_spans).unwrap_or_default()
@@ -175,8 +192,11 @@ impl GeoRange {
 }
 
 impl GeoGroup {
-    /// The position of the range that contains a row.
+    /// The position of the range that contains a row. An idempotency record belongs to the range
+    /// that its key names.
     pub fn position(&self, table: TableId, key: &[u8]) -> Option<usize> {
+        let (table, key) =
+            RecordKey::of(table, key).map_or((table, key), |record| (record.table, record.key));
         let is_before = |it: &GeoRange| (it.share.table, &it.share.keys.start[..]) <= (table, key);
         let position = self.ranges.partition_point(is_before).checked_sub(1)?;
         let share = &self.ranges[position].share;
@@ -228,6 +248,17 @@ impl GeoGroup {
         let has_all =
             needed.filter(|(cell, _)| counts(cell)).all(|(cell, end)| end <= self.reached(marks, cell));
         has_all && !range.awaits_cleaning(&self.me)
+    }
+
+    /// The timestamp after which a cell's writes to a range must wait, because this cell lacks
+    /// writes of an earlier writer.
+    pub fn held_after(&self, range: &GeoRange, marks: &Watermarks, cell: &str) -> Option<TxClock> {
+        let has_arrived = |writer: &str, end| {
+            writer == self.me
+                || !self.document.cells.contains_key(writer)
+                || end <= self.reached(marks, writer)
+        };
+        range.epochs.as_ref()?.start_after_missing_writes(cell, has_arrived)
     }
 
     /// Whether this cell was rolled back, and has yet to recover a range from another cell.

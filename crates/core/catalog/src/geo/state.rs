@@ -111,6 +111,9 @@ pub enum GeoChange {
     RecoveredFrom(u64, String),
     /// The recovery is complete. All later writes get timestamps after this one.
     Recovered(TxClock),
+    /// A full sync is changing the read-only range with this ID, so its rows are not a snapshot
+    /// until it is [filled](GeoChange::Filled) again. Needs cell version 0.10.
+    Refilling(u64),
 }
 
 /// Whether a cell's replication groups admit a transaction.
@@ -286,7 +289,9 @@ impl GeoState {
         if let GeoChange::Put { document, cell, .. } = change {
             return self.put(name, document, *cell, home, schema);
         } else if let GeoChange::Restored(group) = change {
-            self.former.insert(name.to_owned(), group.clone());
+            // Avoid zero, which marks a range that was not restored.
+            let tables = group.iter().map(|(table, until)| (*table, TxClock(1).max(*until)));
+            self.former.insert(name.to_owned(), tables.collect());
             return Ok(());
         } else if *change == GeoChange::Remove && self.former.remove(name).is_some() {
             self.version += 1;
@@ -346,6 +351,11 @@ impl GeoState {
                 }
             }
             GeoChange::Filled(ids) => group.ranges.iter_mut().for_each(|it| it.filled |= among(ids, it)),
+            GeoChange::Refilling(id) => {
+                for range in group.ranges.iter_mut().filter(|it| it.id == *id) {
+                    range.filled &= range.writer().is_none_or(|writer| writer == group.me);
+                }
+            }
             GeoChange::Synced { range, cleaned } => {
                 for range in group.ranges.iter_mut().filter(|it| it.id == *range) {
                     range.may_delete = false;

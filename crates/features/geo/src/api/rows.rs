@@ -7,7 +7,7 @@ use crate::runtime::Geo;
 use futures_util::future::BoxFuture;
 use http::{HeaderValue, StatusCode};
 use skein_cell::{ReadReply, RequestError};
-use skein_model::{KeyRange, Origin, RowOp, TableId};
+use skein_model::{KeyRange, Origin, RowOp, TableId, TxClock};
 use skein_server::http::problem::{HttpResult, Kind, Problem};
 use skein_server::http::rows::{GeoHeaders, ORIGIN_TX_CLOCK, RowName, header};
 use skein_server::{AwaitCopies, Replication, View};
@@ -48,6 +48,19 @@ impl Replication for Geo {
         })
     }
 
+    fn last_gap<'a>(
+        &'a self,
+        table: TableId,
+        keys: &'a KeyRange,
+        until: Option<TxClock>,
+    ) -> BoxFuture<'a, Result<TxClock, RequestError>> {
+        Box::pin(self.last_history_gap(table, keys, until))
+    }
+
+    fn boxed(&self) -> Box<dyn Replication> {
+        Box::new(self.clone())
+    }
+
     fn plan_copies(&self, ops: &[RowOp], copies: &HeaderValue) -> HttpResult<AwaitCopies> {
         let (wanted, within) = parse_copies(copies)?;
         let (geo, plan) = (self.clone(), Geo::plan_copies(self, ops, wanted)?);
@@ -80,8 +93,7 @@ impl Geo {
         let full_syncs = status.iter().flat_map(|status| &status.links).flat_map(|link| &link.full_syncs);
         let rows =
             full_syncs.filter(|full_sync| full_sync.range == range).map(|full_sync| full_sync.rows).sum();
-        let what =
-            if self.group(&group)?.rollback.is_some() { "its lost writes" } else { "its initial copy" };
+        let what = if self.group(&group)?.rollback.is_some() { "its lost writes" } else { "a complete copy" };
         let detail = format!(
             "This cell is still fetching {what} of {range}, and has processed {rows} rows so far. Read \
              from another cell, or try again later; see `skein group status {group}`."

@@ -332,7 +332,7 @@ pub(crate) fn unsent_after(ahead: &Watermarks, behind: &Watermarks) -> Option<Tx
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::rules::messages::{QUESTION_BYTES_MAX, pack, unpack};
+    use crate::rules::messages::{QUESTION_BYTES_MAX, VERSION, pack, unpack};
     use proptest::prelude::*;
     use skein_api::geo::checks::DifferenceKind::*;
     use skein_model::SiteId;
@@ -359,7 +359,8 @@ mod tests {
         let sums = theirs.sums(own.buckets());
         let known = own.fingerprints(&sums);
         let difference = theirs.difference(sums.len(), &known);
-        let bytes = pack(&sums).len() + pack(&known).len() + pack(&difference).len();
+        let bytes =
+            pack(VERSION, &sums).len() + pack(VERSION, &known).len() + pack(VERSION, &difference).len();
         let sum = theirs.extent().sum;
         assert_eq!(own.suspects(sums.len(), difference.clone(), sum ^ 1), None);
         (own.suspects(sums.len(), difference, sum).unwrap().into_iter().map(|it| it.key).collect(), bytes)
@@ -401,7 +402,7 @@ mod tests {
             let (keys, at) = (KeyRange::ALL, TxClock(1));
             let span = SpanWanted { range: 0, keys, at, rows_max: 1, buckets: 1, hashing: HASHING };
             let question = CheckQuestion::Buckets { span, known };
-            unpack(&pack(&question), QUESTION_BYTES_MAX) == Ok(question)
+            unpack(&pack(VERSION, &question), QUESTION_BYTES_MAX) == Ok(question)
         };
         assert!(is_decoded(BUCKETS_MAX, 1) && is_decoded(1_000, 100));
         assert!(!is_decoded(BUCKETS_MAX + 1, 1) && !is_decoded(1_000, 101));

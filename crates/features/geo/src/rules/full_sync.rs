@@ -8,6 +8,7 @@
 
 use super::coverage::Coverage;
 use super::messages::SourceState;
+use super::replicas::reached_writer;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use skein_catalog::geo::group::{GeoGroup, GeoRange};
@@ -170,6 +171,9 @@ impl RangeSync {
             // Skip a version above the watermark, because normal replication will deliver it in
             // order.
             (_, Some(theirs)) if self.is_anti_entropy && !have.marks.cover(theirs.origin) => SyncAction::Keep,
+            (_, Some(theirs)) if self.leaves_to_link(theirs.origin) => SyncAction::Keep,
+            // This deletion only undoes a write that never left the other cell.
+            (_, Some(theirs)) if theirs.origin.time == RowHead::UNDONE => SyncAction::Keep,
             (_, Some(theirs)) if is_deleted_here(theirs) => SyncAction::Keep,
             (_, Some(_)) if own < theirs => SyncAction::Take,
             // Submit a new version even if the local version takes precedence, so that the conflict
@@ -181,6 +185,23 @@ impl RangeSync {
             }
             _ => SyncAction::Keep,
         }
+    }
+
+    /// Whether this is the first sync from its source, and does not advance the watermark of the
+    /// write's site. See [`marks_without_newer_writes`](super::replicas::marks_without_newer_writes).
+    fn leaves_to_link(&self, write: Origin) -> bool {
+        let own = self.own_marks.of(write.site);
+        self.own_marks.of(self.site) == TxClock::ZERO
+            && own != TxClock::ZERO
+            && own == self.coverage.marks.of(write.site)
+            && own < write.time
+    }
+
+    /// Whether the sync brings newer rows of a range's only writer than the watermarks `own` cover,
+    /// so that the rows are not a snapshot until it ends.
+    pub(crate) fn is_ahead(&self, group: &GeoGroup, range: &GeoRange, own: &Watermarks) -> bool {
+        !self.is_anti_entropy
+            && reached_writer(group, range, own) < reached_writer(group, range, &self.coverage.marks)
     }
 
     /// Whether the source cell, given its current `state`, still has the history that this full

@@ -4,7 +4,9 @@
 use super::messages::{Copied, Interval, PAGE_BYTES};
 use bytes::Bytes;
 use skein_model::{TableId, TxClock};
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
+use std::time::Duration;
+use tokio::time::Instant;
 
 /// An interval ends at the first transaction boundary after this many rows, unless the target asks
 /// for fewer.
@@ -42,9 +44,44 @@ impl IntervalLength {
     }
 }
 
+/// Decides when a link gives up versions to keep up with its source. Each version of a row needs a
+/// transaction of its own, so a row that is written often enough would delay the whole group
+/// without limit.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct ReplayBudget {
+    /// How much lag the link has gained in a row of full responses.
+    lost: Duration,
+    skips_until: Option<Instant>,
+}
+
+impl ReplayBudget {
+    const LOST_MAX: Duration = Duration::from_secs(2);
+    const SKIPS_FOR: Duration = Duration::from_secs(10);
+
+    /// Whether to ask for every version.
+    pub(crate) fn keeps_versions(&self, now: Instant) -> bool {
+        self.skips_until.is_none_or(|until| until <= now)
+    }
+
+    /// Records that applying intervals with these `ends` took `elapsed`.
+    pub(crate) fn record(&mut self, ends: &[TxClock], elapsed: Duration, now: Instant) {
+        self.lost = match ends {
+            [first, .., last] if INTERVALS_MAX <= ends.len() => {
+                (self.lost + elapsed).saturating_sub(Duration::from_micros(last.0.saturating_sub(first.0)))
+            }
+            _ => Duration::ZERO,
+        };
+        if Self::LOST_MAX < self.lost {
+            *self = ReplayBudget { lost: Duration::ZERO, skips_until: Some(now + Self::SKIPS_FOR) };
+        }
+    }
+}
+
 /// Builds intervals from versions supplied in origin timestamp order.
+#[derive(Default)]
 pub(crate) struct IntervalBuilder {
     rows_max: usize,
+    keeps_versions: bool,
     done: Vec<Interval>,
     done_bytes: usize,
     rows: Vec<Copied>,
@@ -53,20 +90,19 @@ pub(crate) struct IntervalBuilder {
     examined: usize,
     /// The origin timestamp and the local timestamp of the last version.
     last: (TxClock, TxClock),
+    /// The last point at which the interval may end: its number of rows and its end timestamp.
+    boundary: (usize, TxClock),
+    skipped: BTreeSet<TableId>,
 }
 
 impl IntervalBuilder {
-    /// Ends each interval at the first transaction boundary after `rows_max` rows.
-    pub(crate) fn new(rows_max: usize) -> IntervalBuilder {
+    /// Ends each interval at the first transaction boundary after `rows_max` rows. With
+    /// `keeps_versions`, also ends it before a transaction that overwrites one of its rows.
+    pub(crate) fn new(rows_max: usize, keeps_versions: bool) -> IntervalBuilder {
         IntervalBuilder {
             rows_max: rows_max.clamp(1, ROWS_MAX),
-            done: Vec::new(),
-            done_bytes: 0,
-            rows: Vec::new(),
-            positions: HashMap::new(),
-            bytes: 0,
-            examined: 0,
-            last: (TxClock::ZERO, TxClock::ZERO),
+            keeps_versions,
+            ..IntervalBuilder::default()
         }
     }
 
@@ -74,42 +110,65 @@ impl IntervalBuilder {
     /// that version.
     ///
     /// The versions of a transaction share an origin timestamp. Versions that another link
-    /// delivered to this cell in one interval share a local timestamp, and that interval omits any
+    /// delivered to this cell in one interval share a local timestamp, and that interval may omit
     /// versions that were overwritten within it. An interval therefore ends only where both
     /// timestamps change.
     pub(crate) fn advance(&mut self, origin: TxClock, local: TxClock) -> bool {
         let (last_origin, last_local) = self.last;
         if origin != last_origin && local != last_local {
-            let is_long = EXAMINED_MAX <= self.examined;
-            if self.rows_max <= self.rows.len() || BYTES_MAX <= self.bytes || is_long {
+            if self.rows_max <= self.rows.len() || BYTES_MAX <= self.bytes || self.is_full() {
                 self.close(last_origin);
-                if PAGE_BYTES <= self.done_bytes || INTERVALS_MAX <= self.done.len() || is_long {
+                if self.is_full() {
                     return false;
                 }
             }
+            self.boundary = (self.rows.len(), last_origin);
         }
         self.last = (origin, local);
         self.examined += 1;
         true
     }
 
-    /// Adds the version last passed to `advance`, replacing any earlier version of the same row.
+    /// Adds the version last passed to `advance`. An interval has at most one version of a row.
     pub(crate) fn add(&mut self, row: Copied) {
-        self.bytes += row.bytes();
-        let position = *self.positions.entry((row.table, row.key.clone())).or_insert(self.rows.len());
-        match self.rows.get_mut(position) {
-            Some(earlier) => self.bytes -= std::mem::replace(earlier, row).bytes(),
-            None => self.rows.push(row),
+        let Some(&position) = self.positions.get(&(row.table, row.key.clone())) else {
+            return self.push(row);
+        };
+        let (earlier, (rows_before, end)) = (&self.rows[position], self.boundary);
+        let has_expired = earlier.ttl.is_some_and(|ttl| ttl.end(earlier.origin.time) <= self.last.1);
+        if self.keeps_versions && earlier.origin == row.origin && has_expired {
+            // This is the tombstone of the expired value. The target expires the value itself.
+        } else if self.keeps_versions && position < rows_before {
+            let transaction = self.rows.split_off(rows_before);
+            self.bytes -= transaction.iter().map(Copied::bytes).sum::<usize>();
+            self.close(end);
+            self.boundary.0 = 0;
+            transaction.into_iter().chain([row]).for_each(|row| self.push(row));
+        } else {
+            self.skipped.insert(row.table);
+            self.bytes += row.bytes();
+            self.bytes -= std::mem::replace(&mut self.rows[position], row).bytes();
         }
     }
 
-    /// Returns the intervals. Unless the response is full, `end` is the timestamp up to which all
-    /// versions were added.
-    pub(crate) fn finish(mut self, end: Option<TxClock>) -> Vec<Interval> {
+    /// Returns the intervals, and the tables of which they omit versions. Unless the response is
+    /// full, `end` is the timestamp up to which all versions were added.
+    pub(crate) fn finish(mut self, end: Option<TxClock>) -> (Vec<Interval>, BTreeSet<TableId>) {
         if let Some(end) = end {
             self.close(end);
         }
-        self.done
+        assert!(self.rows.is_empty(), "a full response ends with a whole interval");
+        (self.done, self.skipped)
+    }
+
+    fn is_full(&self) -> bool {
+        PAGE_BYTES <= self.done_bytes || INTERVALS_MAX <= self.done.len() || EXAMINED_MAX <= self.examined
+    }
+
+    fn push(&mut self, row: Copied) {
+        self.bytes += row.bytes();
+        self.positions.insert((row.table, row.key.clone()), self.rows.len());
+        self.rows.push(row);
     }
 
     fn close(&mut self, end: TxClock) {

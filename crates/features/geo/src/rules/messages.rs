@@ -4,6 +4,9 @@
 //! ```text
 //! | version u8 | 0: plain, 1: zstd | message, in postcard's encoding |
 //! ```
+//!
+//! Version 6 appends fields to the messages of version 5. In the types, they are marked
+//! `serde(skip)`.
 
 use super::compare::{CheckQuestion, CheckResponse};
 use super::copies::Receipt;
@@ -22,13 +25,15 @@ use skein_model::large::{LargeManifest, UploadId};
 use skein_model::limits::{CONTENT_TYPE_BYTES_MAX, KEY_BYTES_MAX, VALUE_BYTES_MAX};
 use skein_model::{CellId, ContentType, Origin, RowOp, SiteId, TableId, Ttl, TxClock, Value, WriteOp};
 use skein_storage::rows::ScanRow;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::Read;
 
 /// The protocol version, sent as the first byte of each message. It changes whenever the message
 /// layout does. A request in an unknown version gets an error in this version, which tells a later
 /// release what to fall back to.
-pub(crate) const VERSION: u8 = 5;
+pub(crate) const VERSION: u8 = 6;
+/// The protocol version of Skein 0.9.
+pub(crate) const PREVIOUS_VERSION: u8 = 5;
 /// Messages smaller than this are not compressed.
 const COMPRESSED_BYTES_MIN: usize = 1 << 10;
 /// The maximum uncompressed response size.
@@ -67,7 +72,7 @@ pub trait Links: Send + Sync {
 /// on another peer may succeed.
 pub fn is_refusal(answer: &[u8]) -> bool {
     const BYTES_MAX: usize = 4 << 10;
-    answer.len() <= BYTES_MAX && matches!(unpack::<Result<LinkReply, String>>(answer, BYTES_MAX), Ok(Err(_)))
+    answer.len() <= BYTES_MAX && matches!(unpack_reply(answer, BYTES_MAX), Ok(Err(_)))
 }
 
 /// A request from another cell.
@@ -117,6 +122,10 @@ pub(crate) enum Question {
     Routes,
     /// Requests one chunk of a row's large value.
     Chunk { table: TableId, key: Bytes, upload: UploadId, number: u32 },
+    /// Like [`Question::Changes`], but includes idempotency records. Requires cell version 0.10.
+    ChangesAndRecords(ChangesWanted),
+    /// Requests a range's idempotency records, starting at a given key. Requires cell version 0.10.
+    Records { range: usize, from: Bytes },
 }
 
 /// See [`Question::Changes`].
@@ -138,6 +147,9 @@ pub(crate) struct ChangesWanted {
     pub(crate) waits: bool,
     /// Each interval ends at the first transaction boundary after this many rows.
     pub(crate) interval_rows: usize,
+    /// Whether an interval also ends before a transaction that overwrites one of its rows.
+    #[serde(skip)]
+    pub(crate) keeps_versions: bool,
 }
 
 /// The response to a [`LinkRequest`].
@@ -178,12 +190,23 @@ pub(crate) struct SourceState {
     pub(crate) is_cleaning: bool,
     /// The digest of the cell's lineage.
     pub(crate) lineage: u64,
+    /// The cell's unique indexes that are ready. `None` in the previous protocol version.
+    #[serde(skip)]
+    pub(crate) unique_indexes: Option<UniqueIndexes>,
 }
+
+/// Unique indexes, as pairs of a table and a JSON Pointer.
+pub(crate) type UniqueIndexes = BTreeSet<(TableId, String)>;
 
 impl SourceState {
     /// The writes that the cell has applied to the range at this position.
     pub(crate) fn coverage(&self, position: usize) -> Coverage {
         Coverage { marks: self.marks[position].clone(), gaps: self.gaps[position].clone() }
+    }
+
+    /// Whether the cell responded in the previous protocol version.
+    pub(crate) fn is_previous_release(&self) -> bool {
+        self.unique_indexes.is_none()
     }
 
     pub(crate) fn seen_of(&self, site: SiteId) -> SeenHistory {
@@ -233,6 +256,9 @@ pub(crate) struct SiteChanges {
     pub(crate) too_old: Vec<usize>,
     /// Whether more writes are ready.
     pub(crate) more: bool,
+    /// The tables of which the intervals may omit versions.
+    #[serde(skip)]
+    pub(crate) skipped: BTreeSet<TableId>,
 }
 
 /// A site's writes up to a timestamp, keeping only the newest version of each row.
@@ -301,14 +327,97 @@ fn few_marks<'de, D: serde::Deserializer<'de>>(from: D) -> Result<Watermarks, D:
     Ok(Watermarks(few::<D, (SiteId, TxClock)>(from)?.into_iter().collect()))
 }
 
+/// A request of the current version, with [`ChangesWanted::keeps_versions`].
+type ExtendedRequest = (LinkRequest, bool);
+/// A response of the current version, with [`SourceState::unique_indexes`] and
+/// [`SiteChanges::skipped`].
+type ExtendedReply = Result<(LinkReply, UniqueIndexes, BTreeSet<TableId>), String>;
+
+impl Question {
+    fn changes_wanted(&mut self) -> Option<&mut ChangesWanted> {
+        match self {
+            Question::Changes(wanted) | Question::ChangesAndRecords(wanted) => Some(wanted),
+            _ => None,
+        }
+    }
+
+    /// The nearest question that the previous protocol version has.
+    pub(crate) fn for_previous_version(self) -> Question {
+        match self {
+            Question::Changes(wanted) | Question::ChangesAndRecords(wanted) => {
+                // An interval of one transaction cannot omit a version.
+                let interval_rows = if wanted.keeps_versions { 1 } else { wanted.interval_rows };
+                Question::Changes(ChangesWanted { interval_rows, ..wanted })
+            }
+            other => other,
+        }
+    }
+}
+
+/// Encodes a request in a protocol version.
+pub(crate) fn pack_request(version: u8, mut request: LinkRequest) -> Bytes {
+    if version == PREVIOUS_VERSION {
+        return pack(version, &request);
+    }
+    let keeps_versions = request.question.changes_wanted().is_some_and(|it| it.keeps_versions);
+    pack(version, &(request, keeps_versions))
+}
+
+/// Decodes a request of either protocol version.
+pub(crate) fn unpack_request(bytes: &[u8], bytes_max: usize) -> Result<LinkRequest, String> {
+    if version_of(bytes) == PREVIOUS_VERSION {
+        return unpack(bytes, bytes_max);
+    }
+    let (mut request, keeps_versions): ExtendedRequest = unpack(bytes, bytes_max)?;
+    if let Some(wanted) = request.question.changes_wanted() {
+        wanted.keeps_versions = keeps_versions;
+    }
+    Ok(request)
+}
+
+/// Encodes a response in a protocol version.
+pub(crate) fn pack_reply(version: u8, reply: Result<LinkReply, String>) -> Bytes {
+    if version == PREVIOUS_VERSION {
+        return pack(version, &reply);
+    }
+    let extended: ExtendedReply = reply.map(|mut reply| {
+        let unique_indexes = reply.state.unique_indexes.take().unwrap_or_default();
+        let skipped = match &reply.answer {
+            LinkResponse::Changes(changes) => changes.skipped.clone(),
+            _ => BTreeSet::new(),
+        };
+        (reply, unique_indexes, skipped)
+    });
+    pack(version, &extended)
+}
+
+/// Decodes a response of either protocol version. The inner error is the other cell's.
+pub(crate) fn unpack_reply(bytes: &[u8], bytes_max: usize) -> Result<Result<LinkReply, String>, String> {
+    if version_of(bytes) == PREVIOUS_VERSION {
+        return unpack(bytes, bytes_max);
+    }
+    Ok(unpack::<ExtendedReply>(bytes, bytes_max)?.map(|(mut reply, unique_indexes, skipped)| {
+        reply.state.unique_indexes = Some(unique_indexes);
+        if let LinkResponse::Changes(changes) = &mut reply.answer {
+            changes.skipped = skipped;
+        }
+        reply
+    }))
+}
+
+/// The protocol version of a message, or the current version if this release does not know it.
+pub(crate) fn version_of(message: &[u8]) -> u8 {
+    if message.first() == Some(&PREVIOUS_VERSION) { PREVIOUS_VERSION } else { VERSION }
+}
+
 /// Encodes a message. Blocks during compression.
-pub(crate) fn pack(message: &impl Serialize) -> Bytes {
+pub(crate) fn pack(version: u8, message: &impl Serialize) -> Bytes {
     // Encoding these types cannot fail.
     let plain = codec::encode(message).unwrap_or_default();
     let compressed = (COMPRESSED_BYTES_MIN <= plain.len()).then(|| zstd::bulk::compress(&plain, 1).ok());
     match compressed.flatten() {
-        Some(compressed) => [&[VERSION, 1], &compressed[..]].concat().into(),
-        None => [&[VERSION, 0], &plain[..]].concat().into(),
+        Some(compressed) => [&[version, 1], &compressed[..]].concat().into(),
+        None => [&[version, 0], &plain[..]].concat().into(),
     }
 }
 
@@ -317,8 +426,8 @@ pub(crate) fn unpack<T: DeserializeOwned>(bytes: &[u8], bytes_max: usize) -> Res
     let decode =
         |plain: &[u8]| codec::decode("replication message", plain).map_err(|error| error.to_string());
     match bytes {
-        [VERSION, 0, plain @ ..] => decode(plain),
-        [VERSION, 1, compressed @ ..] => {
+        [VERSION | PREVIOUS_VERSION, 0, plain @ ..] => decode(plain),
+        [VERSION | PREVIOUS_VERSION, 1, compressed @ ..] => {
             let mut plain = Vec::new();
             let decoder = zstd::Decoder::with_buffer(compressed);
             let read = decoder.and_then(|decoder| decoder.take(bytes_max as u64).read_to_end(&mut plain));
@@ -333,4 +442,16 @@ pub(crate) fn unpack<T: DeserializeOwned>(bytes: &[u8], bytes_max: usize) -> Res
 }
 
 #[cfg(test)]
-skein_testkit::golden_layout!(golden_replication_messages, VERSION, LinkRequest, Result<LinkReply, String>);
+skein_testkit::golden_layout!(golden_replication_messages, VERSION, ExtendedRequest, ExtendedReply);
+
+#[cfg(test)]
+mod previous {
+    use super::*;
+
+    skein_testkit::golden_layout!(
+        golden_replication_messages,
+        PREVIOUS_VERSION,
+        LinkRequest,
+        Result<LinkReply, String>
+    );
+}

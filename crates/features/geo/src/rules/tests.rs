@@ -1,16 +1,20 @@
 use super::copies::{Arrival, Receipt};
 use super::coverage::{Coverage, Gaps};
 use super::full_sync::{RangeSync, RowHead, SyncAction, TombstonesAfter};
-use super::intervals::{INTERVALS_MAX, IntervalBuilder, IntervalLength, ROWS_MAX};
-use super::messages::{Copied, LinkRequest, LinkResponse, Question, pack, unpack};
+use super::intervals::{INTERVALS_MAX, IntervalBuilder, IntervalLength, ROWS_MAX, ReplayBudget};
+use super::messages::{Copied, LinkRequest, LinkResponse, Question, VERSION, pack, unpack};
 use proptest::prelude::*;
 use skein_api::geo::document::{GeoDocument, GeoMember, SharedTable};
 use skein_catalog::geo::group::{GeoGroup, WriterChange};
 use skein_catalog::geo::state::{Admission, GeoChange, GeoState};
 use skein_catalog::geo::watermarks::{Home, Watermarks};
 use skein_cohort::RequestError;
-use skein_model::{CellId, Origin, RowOp, Schema, SiteId, TableId, TxClock, WriteOp};
+use skein_model::{
+    CellId, ContentType, Origin, RowOp, Schema, SiteId, TableId, Transaction, TxClock, Value, WriteOp,
+};
 use std::assert_matches;
+use std::time::Duration;
+use tokio::time::Instant;
 
 const NAMES: [&str; 3] = ["ams", "nyc", "osl"];
 const ORDERS: TableId = TableId(1);
@@ -239,7 +243,7 @@ fn history_is_kept_for_what_a_cell_lacks_and_for_what_may_still_come_from_it() {
 
 #[test]
 fn an_interval_has_one_version_of_a_row_and_never_splits_a_transaction() {
-    let mut builder = IntervalBuilder::new(usize::MAX);
+    let mut builder = IntervalBuilder::new(usize::MAX, false);
     let mut add = |time: u64, key: usize| {
         assert!(builder.advance(TxClock(time), TxClock(time)));
         let key = key.to_string().into();
@@ -255,7 +259,8 @@ fn an_interval_has_one_version_of_a_row_and_never_splits_a_transaction() {
     (1..100).for_each(|time| add(time, 0));
     (1..ROWS_MAX + 10).for_each(|key| add(100, key));
     add(101, 0);
-    let intervals = builder.finish(Some(TxClock(200)));
+    let (intervals, skipped) = builder.finish(Some(TxClock(200)));
+    assert_eq!(skipped, [ORDERS].into());
     let shape: Vec<_> =
         intervals.iter().map(|it| (it.rows.len(), it.rows[0].origin.time.0, it.end.0)).collect();
     assert_eq!(shape, [(ROWS_MAX + 10, 99, 100), (1, 101, 200)]);
@@ -263,7 +268,7 @@ fn an_interval_has_one_version_of_a_row_and_never_splits_a_transaction() {
 
 #[test]
 fn short_intervals_keep_transactions_whole_and_fill_a_response_early() {
-    let mut builder = IntervalBuilder::new(0);
+    let mut builder = IntervalBuilder::new(0, true);
     let accepted = (0..1000).take_while(|n: &u64| {
         let (time, key) = (1 + n / 2, n.to_string().into());
         let row =
@@ -271,8 +276,75 @@ fn short_intervals_keep_transactions_whole_and_fill_a_response_early() {
         builder.advance(TxClock(time), TxClock(time)).then(|| builder.add(row)).is_some()
     });
     assert_eq!(accepted.count(), 2 * INTERVALS_MAX);
-    let lengths = Vec::from_iter(builder.finish(None).iter().map(|it| it.rows.len()));
+    let lengths = Vec::from_iter(builder.finish(None).0.iter().map(|it| it.rows.len()));
     assert_eq!(lengths, [2; INTERVALS_MAX]);
+}
+
+proptest! {
+    #[test]
+    fn intervals_keep_every_version_and_whole_transactions(
+        transactions in prop::collection::vec(prop::collection::btree_set(0..6u8, 1..4), 0..40),
+        rows_max in 1..10usize,
+    ) {
+        let (mut builder, mut sent) = (IntervalBuilder::new(rows_max, true), Vec::new());
+        for (time, key) in (1..).zip(transactions).flat_map(|(time, keys)| keys.into_iter().map(move |it| (time, it))) {
+            let (key, origin) = (vec![key].into(), origin(1, time));
+            let row = Copied { table: ORDERS, key, origin, value: None, ttl: None, withheld: false };
+            prop_assert!(builder.advance(origin.time, origin.time));
+            builder.add(row.clone());
+            sent.push(row);
+        }
+        let ((intervals, skipped), mut after) = (builder.finish(Some(TxClock(99))), TxClock::ZERO);
+        for interval in &intervals {
+            let keys = std::collections::BTreeSet::from_iter(interval.rows.iter().map(|row| &row.key));
+            prop_assert_eq!(keys.len(), interval.rows.len());
+            prop_assert!(interval.rows.iter().all(|row| after < row.origin.time && row.origin.time <= interval.end));
+            after = interval.end;
+        }
+        prop_assert!(skipped.is_empty());
+        prop_assert_eq!(Vec::from_iter(intervals.into_iter().flat_map(|it| it.rows)), sent);
+    }
+}
+
+#[test]
+fn a_link_skips_versions_only_while_it_falls_behind() {
+    let (mut budget, now, second) = (ReplayBudget::default(), Instant::now(), Duration::from_secs(1));
+    let ends = |step: u64| Vec::from_iter((0..INTERVALS_MAX as u64).map(|n| TxClock(n * step)));
+    (0..10).for_each(|_| budget.record(&ends(1_000_000), second, now));
+    (0..10).for_each(|_| budget.record(&ends(1)[1..], second, now));
+    assert!(budget.keeps_versions(now));
+    (0..3).for_each(|_| budget.record(&ends(1), second, now));
+    assert!(!budget.keeps_versions(now) && budget.keeps_versions(now + 60 * second));
+}
+
+#[test]
+fn a_third_cell_applies_the_new_writers_rows_after_the_old_writers() {
+    let [mut ams, mut nyc, mut osl] = TestCell::three();
+    ams.change(GeoChange::Writer { change: WriterChange::HandOver { to: "osl".into() }, table: None })
+        .unwrap();
+    ams.settle(50, &[]);
+    osl.hear(&ams, 51, &[(1, 50)]);
+    osl.open(60);
+    nyc.hear(&osl, 70, &[(1, 40)]);
+    let held = |cell, time| nyc.group().held_after(&nyc.group().ranges[0], &marks(&[(1, time)]), cell);
+    assert_eq!([held("osl", 49), held("osl", 50), held("ams", 49)], [Some(TxClock(60)), None, None]);
+}
+
+#[test]
+fn a_unique_index_that_an_earlier_release_let_all_cells_write_only_accepts_deletions() {
+    let mut ams = TestCell(1, GeoState::default());
+    ams.put(document(&[("orders", "all")])).unwrap();
+    ams.settle(1, &[]);
+    let schema = Schema::parse("table orders { id: 1; unique: email; };").unwrap();
+    let admits = |op| {
+        let (id, ops) = ("1".parse().unwrap(), vec![RowOp::new(ORDERS, "k".into(), op)]);
+        let mut tx = Transaction { id, id_from_client: false, condition: None, author: None, ops };
+        ams.1.admit_transaction(SiteId(1), &schema, &mut tx)
+    };
+    let value = Value { content_type: ContentType::Json, bytes: "{}".into() };
+    assert_matches!(admits(WriteOp::Update(value)), Admission::Refused(RequestError::InGroup { .. }));
+    assert_eq!(admits(WriteOp::Delete), Admission::Allowed);
+    assert_eq!(ams.1.check_unique_indexes(&schema, (&ams.1, &schema)), Ok(()), "other changes still work");
 }
 
 #[test]
@@ -329,12 +401,12 @@ proptest! {
     fn a_damaged_request_is_malformed_or_round_trips(at: prop::sample::Index, noise in prop::collection::vec(any::<u8>(), 1..40)) {
         let question = Question::Keys { at: Some(TxClock(5)), rows: vec![(ORDERS, "key".into())] };
         let request = LinkRequest { from: CellId(1), to: CellId(2), layout: 3, known: [4, 5], question };
-        let mut bytes = pack(&request).to_vec();
+        let mut bytes = pack(VERSION, &request).to_vec();
         // The two bytes of the header stay, so that the input reaches the decoder.
         let at = 2 + at.index(bytes.len() - 2);
         bytes.splice(at..=at, noise);
         match unpack::<LinkRequest>(&bytes, 1 << 10) {
-            Ok(request) => prop_assert_eq!(unpack(&pack(&request), 1 << 10), Ok(request)),
+            Ok(request) => prop_assert_eq!(unpack(&pack(VERSION, &request), 1 << 10), Ok(request)),
             Err(error) => prop_assert!(!error.contains("protocol version"), "{error}"),
         }
     }
@@ -342,10 +414,12 @@ proptest! {
 
 #[test]
 fn a_message_that_expands_beyond_its_limit_is_refused() {
-    let packed = pack(&vec![0u8; 1 << 20]);
+    let packed = pack(VERSION, &vec![0u8; 1 << 20]);
     assert!(packed.len() < 1 << 10 && unpack::<Vec<u8>>(&packed, 2 << 20).is_ok());
     assert!(unpack::<Vec<u8>>(&packed, 1 << 19).is_err());
-    assert!(unpack::<LinkResponse>(&pack(&LinkResponse::Keys(vec![None; 300_000])), 1 << 20).is_err());
+    assert!(
+        unpack::<LinkResponse>(&pack(VERSION, &LinkResponse::Keys(vec![None; 300_000])), 1 << 20).is_err()
+    );
 }
 
 #[test]

@@ -12,6 +12,7 @@ use crate::rules::compare::{
 use crate::rules::findings::{named_row, row_name};
 use crate::rules::intervals::BYTES_MAX;
 use crate::rules::messages::{Copied, LinkResponse, Question};
+use crate::rules::replicas::ForeignRows;
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, OptionFuture, join, try_join_all};
 use skein_api::geo::checks::{
@@ -62,6 +63,8 @@ struct Comparison<'a> {
     own_cut: TxClock,
     their_cut: TxClock,
     marks: BothMarks,
+    /// The other cell's rows that a repair must not take.
+    foreign: ForeignRows,
     hashing: RowHashing,
     /// The instant after which no more work is started.
     ends: Instant,
@@ -281,6 +284,7 @@ impl Geo {
         }
         let secret = [self.random_u64(), self.random_u64()];
         let hashing = RowHashing { secret, deep, live_at: own_cut.max(their_cut) };
+        let foreign = ForeignRows::of(&now.group.ranges[position], position, with, &reply.state);
         let (group, ends) = (now.group, Instant::now() + STEP);
         Ok(Comparison {
             cell: self,
@@ -291,6 +295,7 @@ impl Geo {
             own_cut,
             their_cut,
             marks,
+            foreign,
             hashing,
             ends,
             step,
@@ -638,7 +643,8 @@ impl Comparison<'_> {
                 RowVerdict::Same => {}
                 RowVerdict::InTransit => in_transit += 1,
                 RowVerdict::Differs(kind) => {
-                    let copy = copy.filter(|_| self.repairs && kind.is_repaired_here());
+                    let is_taken = self.repairs && kind.is_repaired_here();
+                    let copy = copy.filter(|it| is_taken && !self.foreign.contain(it.origin));
                     let [here, there] = [*own, theirs].map(|it| it.map(|it| it.origin.to_string()));
                     let row = row_name(&self.group, table, key);
                     differences.push(RowDifference { row, kind, here, there, repaired: copy.is_some() });
@@ -701,7 +707,8 @@ impl Comparison<'_> {
             });
             if BYTES_MAX <= bytes || at + 1 == count {
                 let rows = ops.len();
-                self.cell.commit_separate_copies(&self.group, self.with, std::mem::take(&mut ops)).await?;
+                let (ops, skipped) = (std::mem::take(&mut ops), Some(self.share().table));
+                self.cell.commit_separate_copies(&self.group, self.with, ops, skipped).await?;
                 self.cell.throttle(std::mem::take(&mut bytes), rows).await;
             }
         }

@@ -4,15 +4,17 @@ use super::link::{GeoLink, TURN};
 use super::progress::{GeoProgress, ProgressKey, ProgressRow};
 use super::runner::GeoRun;
 use super::source::CHUNK_BYTES;
-use super::{GeoError, copied_scan};
+use super::{GeoError, copied_scan, history_gaps};
 use crate::rules::coverage::Coverage;
 use crate::rules::full_sync::{
-    DivergentWriteRecord, RangeSync, RowHead, StaleRows, SyncAction, TombstonesAfter,
+    DivergentWriteRecord, RangeSync, RowHead, StaleRows, SyncAction, TombstonesAfter, has_first_copy,
 };
 use crate::rules::intervals::{BYTES_MAX, ROWS_MAX};
 use crate::rules::messages::{Copied, LinkResponse, Question, SourceState};
+use crate::rules::replicas::{self, ForeignRows, reached_writer};
 use bytes::Bytes;
 use futures_util::future::{OptionFuture, join};
+use skein_catalog::Command;
 use skein_catalog::geo::group::{GeoGroup, GeoRange};
 use skein_catalog::geo::state::GeoChange;
 use skein_catalog::geo::watermarks::Watermarks;
@@ -20,7 +22,7 @@ use skein_cell::codec::to_value;
 use skein_cell::step_deadline;
 use skein_model::planted::{self, Bug};
 use skein_model::system_tables::{DIVERGENT_WRITES, REPLICATED_TOMBSTONES};
-use skein_model::{Expect, KeyRange, Origin, RowOp, Ttl, TxClock, WriteOp};
+use skein_model::{CellVersion, Expect, KeyRange, Origin, RowOp, Ttl, TxClock, Value, WriteOp};
 use skein_storage::rows::ScanRow;
 use std::collections::VecDeque;
 use tokio::time::Instant;
@@ -43,6 +45,17 @@ struct FullSync<'a> {
     group: &'a GeoGroup,
     range: &'a GeoRange,
     position: usize,
+    /// The source's state at the start of the turn.
+    state: &'a SourceState,
+    /// Whether this sync replaces the rows that the cell had before it joined.
+    is_joining: bool,
+    /// Whether the cell had a copy before, so that it misses the versions in between.
+    had_copy: bool,
+    /// Whether the sync [is ahead](RangeSync::is_ahead) of the watermarks.
+    is_ahead: bool,
+    /// Whether the turn has found a row whose history gets a gap.
+    has_skipped: bool,
+    foreign: ForeignRows,
     /// The writes that this cell has already applied to the range.
     have: Coverage,
     own_stale: StaleRows,
@@ -80,7 +93,10 @@ impl GeoLink<'_> {
         let is_other_turn = group.rollback.is_some()
             || state.is_rolled_back
             || range.cleaning.is_some() && !is_cleaner && !fills_writer;
-        if is_other_turn && !recovers {
+        let has_copy = has_first_copy(self.run.home.site, &have);
+        let is_joining = !recovers && replicas::is_joining(group, range, self.run.home.site, &have);
+        let lacks_writers_rows = reached_writer(group, range, &state.marks[position]) == TxClock::ZERO;
+        if is_other_turn && !recovers || is_joining && lacks_writers_rows {
             self.run.end_full_sync(self.source, position);
             return Ok(None);
         }
@@ -127,6 +143,8 @@ impl GeoLink<'_> {
                 // If a cell has divergent writes, a missing row does not imply a deletion.
                 coverage: if recovers && state.is_cleaning {
                     Coverage::default()
+                } else if has_copy && !recovers && cleans.is_none() {
+                    self.coverage_to_adopt(group, position, &have.marks, state)
                 } else {
                     state.coverage(position)
                 },
@@ -166,6 +184,17 @@ impl GeoLink<'_> {
             group,
             range,
             position,
+            state,
+            is_joining,
+            had_copy: has_copy || range.is_restored(),
+            is_ahead: full_sync.is_ahead(group, range, &have.marks),
+            has_skipped: false,
+            // A first sync may bring back rows that the writer once got from the source. Only a
+            // cell of the previous release offers others.
+            foreign: match !recovers && (has_copy || range.filled && state.is_previous_release()) {
+                true => ForeignRows::of(range, position, self.source, state),
+                false => ForeignRows::default(),
+            },
             own_stale: self.own_stale(group, position, &have.marks, state),
             source_stale: self.source_stale(group, position, &full_sync, state).await?,
             have,
@@ -194,9 +223,30 @@ impl GeoLink<'_> {
         if full_sync.next.is_some() || (!full_sync.deletes && 0 < full_sync.deletions) {
             return Ok(Some(false));
         }
+        if !self.copy_records(group, position, &full_sync, state).await? {
+            return Ok(Some(false));
+        }
         self.finish(group, range, &full_sync, progress_row).await?;
         self.run.end_full_sync(self.source, position);
         Ok(Some(!full_sync.is_anti_entropy))
+    }
+
+    /// The source's coverage, for a cell that already has a copy with the watermarks `own`.
+    fn coverage_to_adopt(
+        &self,
+        group: &GeoGroup,
+        position: usize,
+        own: &Watermarks,
+        state: &SourceState,
+    ) -> Coverage {
+        let (range, mut coverage) = (&group.ranges[position], state.coverage(position));
+        if range.is_only_read_by(self.source) && own.of(state.site) == TxClock::ZERO {
+            let is_delivering = |site| !self.run.is_silent(site);
+            let marks =
+                replicas::marks_without_newer_writes(group, range, (own, &coverage.marks), is_delivering);
+            coverage.marks = marks.unwrap_or(coverage.marks);
+        }
+        coverage
     }
 
     /// The local rows that the source may have deleted before it was restored.
@@ -338,6 +388,16 @@ impl GeoLink<'_> {
             let is_beyond_retention = !full_sync.is_anti_entropy
                 && full_sync.cleans.is_none()
                 && progress.marks(range.id).of(full_sync.site) != TxClock::ZERO;
+            let (own, table) = (progress.marks(range.id), range.share.table);
+            if !full_sync.recovers && replicas::is_joining(group, range, home.site, &own) {
+                ops.push(ProgressKey::Joined(table).put(group, Some(&())));
+            }
+            // Versions were skipped even if no row differs: a row may have come and gone.
+            let has_lapsed =
+                is_beyond_retention && (range.epochs.is_none() || full_sync.is_ahead(group, range, &own));
+            if has_lapsed || full_sync.cleans.is_some() && own.has_any() {
+                ops.push(history_gaps::record(group, table));
+            }
             let anti_entropy =
                 [Origin { time: full_sync.at, site: full_sync.site }, Origin { time: now, site: home.site }];
             for (site, mut progress) in progress.0 {
@@ -484,6 +544,7 @@ impl FullSync<'_> {
         // later sync would replace them, and the writer would adopt them.
         let replaces_divergent = full_sync.cleans.is_some()
             || full_sync.recovers && self.range.adopts_divergent_writes(&self.group.me);
+        let obstacle = cell.obstacle_to_merge(self.group, self.range);
         let keys = KeyRange {
             start: full_sync.next.clone().unwrap_or_default(),
             end: next.clone().or(share.keys.end.clone()),
@@ -514,22 +575,42 @@ impl FullSync<'_> {
                 their.as_ref().map(|row| RowHead { origin: row.origin, is_deletion: row.value.is_none() });
             let is_divergent =
                 own_head.is_some_and(|it| self.group.is_divergent(&divergent_writes, it.origin));
+            let is_replaced = self.is_joining
+                && own.as_ref().zip(own_head).is_some_and(|(row, head)| {
+                    replicas::is_replaced(
+                        self.group,
+                        head,
+                        their_head,
+                        Some(row.time) <= self.range.indexed_after,
+                    )
+                });
             match (full_sync.compare(own_head, their_head, &self.have, tombstones), own, own_head) {
                 _ if their_head.is_some_and(|it| self.group.is_divergent(&divergent_writes, it.origin)) => {}
-                (_, own, _) if is_divergent && replaces_divergent => {
+                (_, own, _) if is_divergent && replaces_divergent || is_replaced => {
+                    self.has_skipped |= self.had_copy;
                     self.take(full_sync, key, their, own).await?
                 }
+                (SyncAction::Take, ..) if their_head.is_some_and(|it| self.foreign.contain(it.origin)) => {}
                 (SyncAction::Take, None, _) if self.source_stale.contain(their_head) => {
                     return self.reject(self.describe_stale(self.link.source, &self.group.me)).await;
                 }
                 (SyncAction::Keep, ..) if their.is_none() && self.own_stale.contain(own_head) => {
                     return self.reject(self.describe_stale(&self.group.me, self.link.source)).await;
                 }
-                (SyncAction::Take, ..) => self.take(full_sync, key, their, None).await?,
+                (SyncAction::Take, ..) => {
+                    let adds_value = own_head < their_head && their_head.is_some_and(|it| !it.is_deletion);
+                    if let Some(why) = obstacle.as_ref().filter(|_| adds_value) {
+                        return self.reject(why.clone()).await;
+                    }
+                    self.has_skipped |=
+                        own_head < their_head && their_head.is_some_and(|it| self.skips_to(it));
+                    self.take(full_sync, key, their, None).await?
+                }
                 // Leave a divergent value in place. The sync that removes divergent writes will
                 // save a copy of it.
                 (SyncAction::Delete, ..) if is_divergent => {}
                 (SyncAction::Delete, Some(own), Some(head)) if full_sync.deletes => {
+                    self.has_skipped |= self.had_copy;
                     // Reuse the value's origin, so that the deletion supersedes only this value.
                     self.push(self.deletion(key, head.origin), &own);
                 }
@@ -545,6 +626,13 @@ impl FullSync<'_> {
         self.flush(true).await?;
         full_sync.next = next;
         Ok(())
+    }
+
+    /// Whether taking this version may leave out earlier ones. Where all cells write, the rows of a
+    /// site that is new to this cell are an initial copy, which has no history.
+    fn skips_to(&self, theirs: RowHead) -> bool {
+        let is_known = self.have.marks.of(theirs.origin.site) != TxClock::ZERO;
+        self.range.is_restored() || self.had_copy && (is_known || self.range.epochs.is_some())
     }
 
     fn describe_stale(&self, older: &str, newer: &str) -> String {
@@ -588,14 +676,32 @@ impl FullSync<'_> {
             self.ops.extend(op);
             return Ok(());
         };
-        let (table, origin) = (
-            self.range.share.table,
-            self.link.run.home.origin(divergent_write.info.origin, divergent_write.time),
-        );
-        let now = self.link.cell.read_boxed(table, key.clone(), None, step_deadline()).await?;
+        let origin = self.link.run.home.origin(divergent_write.info.origin, divergent_write.time);
+        // Give the deletion a minimal origin timestamp, so that any later change that the writer
+        // makes to the row supersedes it.
+        let op = op.unwrap_or_else(|| self.deletion(key, Origin { time: RowHead::UNDONE, ..origin }));
+        let now = self.link.cell.read_boxed(op.table, op.key.clone(), None, step_deadline()).await?;
         let value = now.value.filter(|_| now.time == divergent_write.time);
+        // A joining replica loses nothing if it has no value, or the same value as the writer.
+        let is_kept = value.as_ref().is_none_or(|own| matches!(&op.op, WriteOp::Update(new) if new == own));
+        if !is_kept || self.group.is_divergent(&self.range.divergent_spans(), origin) {
+            self.set_aside(&divergent_write, origin, value).await?;
+        }
+        // If the row was modified concurrently, the record is stale and the page is retried.
+        self.push(RowOp { or_skip: false, ..op }, &divergent_write);
+        Ok(())
+    }
+
+    /// Adds the operations that record a local version as a divergent write.
+    async fn set_aside(
+        &mut self,
+        row: &ScanRow,
+        origin: Origin,
+        value: Option<Value>,
+    ) -> Result<(), GeoError> {
+        let (table, key) = (self.range.share.table, &row.key);
         if let Some(value) = &value {
-            self.link.cell.values.keep_chunks(table, &key, value, DIVERGENT_WRITES_KEPT.seconds).await?;
+            self.link.cell.values.keep_chunks(table, key, value, DIVERGENT_WRITES_KEPT.seconds).await?;
         }
         tracing::warn!(group = self.group.name, %table, %origin, "replacing a divergent write; see `skein \
             group divergent`");
@@ -605,7 +711,7 @@ impl FullSync<'_> {
             key: key.clone(),
             origin,
             is_deletion: value.is_none(),
-            ttl: divergent_write.info.absolute_ttl(divergent_write.time).map(|ttl| Ttl::until(ttl.deadline)),
+            ttl: row.info.absolute_ttl(row.time).map(|ttl| Ttl::until(ttl.deadline)),
         };
         let record_key = record.row_key(&self.group.name);
         self.bytes += value.as_ref().map_or(0, |value| value.bytes.len()) + 2 * key.len();
@@ -617,11 +723,6 @@ impl FullSync<'_> {
                 ..RowOp::new(DIVERGENT_WRITES, key, WriteOp::Update(value))
             });
         }
-        // Give the deletion a minimal origin timestamp, so that any later change that the writer
-        // makes to the row supersedes it.
-        let op = op.unwrap_or_else(|| self.deletion(key, Origin { time: RowHead::UNDONE, ..origin }));
-        // If the row was modified concurrently, the record is stale and the page is retried.
-        self.push(RowOp { or_skip: false, ..op }, &divergent_write);
         Ok(())
     }
 
@@ -668,11 +769,24 @@ impl FullSync<'_> {
     async fn flush(&mut self, all: bool) -> Result<(), GeoError> {
         if !self.ops.is_empty() && (all || ROWS_MAX <= self.ops.len() || BYTES_MAX <= self.bytes) {
             let (rows, bytes) = (self.ops.len(), std::mem::take(&mut self.bytes));
-            self.link
-                .cell
-                .commit_separate_copies(self.group, self.link.source, std::mem::take(&mut self.ops))
-                .await?;
+            let (cell, source) = (self.link.cell, self.link.source);
+            cell.check_uniqueness(self.group, self.range, source, self.state)?;
+            self.stop_reads().await?;
+            let skipped = self.has_skipped.then_some(self.range.share.table);
+            cell.commit_separate_copies(self.group, source, std::mem::take(&mut self.ops), skipped).await?;
             self.link.pace(self.group, rows, bytes, true).await;
+        }
+        Ok(())
+    }
+
+    /// Makes a replica reject reads of the range, if they could show only part of the sync.
+    async fn stop_reads(&self) -> Result<(), GeoError> {
+        let (cell, id) = (self.link.cell, self.range.id);
+        let group = cell.group(&self.group.name)?;
+        let is_read = |it: &GeoRange| it.id == id && it.filled && it.writer() != Some(&group.me);
+        if self.is_ahead && group.ranges.iter().any(is_read) && cell.state().has(CellVersion::V0_10) {
+            let command = Command::Geo { group: group.name.clone(), change: GeoChange::Refilling(id) };
+            cell.change_catalog(command, step_deadline()).await?;
         }
         Ok(())
     }

@@ -2,13 +2,14 @@
 
 use super::progress::{Arrived, ProgressKey, SiteProgress};
 use super::runner::GeoRun;
-use super::{Geo, GeoError};
+use super::{Geo, GeoError, history_gaps};
 use crate::rules::coverage::{Gaps, SeenHistory};
-use crate::rules::intervals::IntervalLength;
+use crate::rules::intervals::{IntervalLength, ReplayBudget};
 use crate::rules::messages::{ChangesWanted, Copied, LinkResponse, Question, SiteChanges, SourceState};
 use futures_util::future::{OptionFuture, join};
 use metrics::counter;
 use skein_catalog::geo::group::{GeoGroup, GeoRange};
+use skein_catalog::geo::watermarks::Watermarks;
 use skein_cell::step_deadline;
 use skein_cohort::RequestError;
 use skein_model::planted::{self, Bug};
@@ -52,6 +53,7 @@ struct LinkMemory {
     beyond_retention: BTreeSet<usize>,
     /// The interval length for each site's writes.
     lengths: BTreeMap<SiteId, IntervalLength>,
+    replay: ReplayBudget,
 }
 
 impl Geo {
@@ -221,7 +223,7 @@ impl GeoLink<'_> {
         after: Vec<TxClock>,
         until: TxClock,
         waits: bool,
-        length: IntervalLength,
+        (length, keeps_versions): (IntervalLength, bool),
     ) -> Result<(SourceState, SiteChanges), GeoError> {
         let mut divergent_writes = Vec::new();
         for (position, range) in group.ranges.iter().enumerate() {
@@ -237,6 +239,7 @@ impl GeoLink<'_> {
             last_write,
             waits,
             interval_rows: length.0.min(self.cell.links.interval_rows_max()),
+            keeps_versions,
         };
         let (until, ranges) = (wanted.until, group.ranges.len());
         let is_sound = |it: &SiteChanges| {
@@ -244,11 +247,30 @@ impl GeoLink<'_> {
                 && it.limits.iter().all(|it| *it <= until)
                 && it.too_old.iter().all(|it| *it < ranges)
         };
-        match self.ask(group, Question::Changes(wanted)).await? {
-            (state, LinkResponse::Changes(changes)) if is_sound(&changes) => Ok((state, changes)),
+        match self.ask_for_changes(group, wanted).await? {
+            (state, LinkResponse::Changes(mut changes)) if is_sound(&changes) => {
+                // The previous protocol version does not say what it has omitted.
+                if state.is_previous_release() && !(keeps_versions && site == state.site) {
+                    changes.skipped = group.tables();
+                }
+                Ok((state, changes))
+            }
             (_, LinkResponse::Gone) => Err(GeoError::Changed),
             _ => Err(GeoError::wrong_response(self.source)),
         }
+    }
+
+    /// The timestamp after which a site's writes must wait for those of an earlier writer.
+    async fn held_after(&self, group: &GeoGroup, site: SiteId) -> Result<TxClock, GeoError> {
+        let has_changed = |it: &&GeoRange| it.epochs.as_ref().is_some_and(|it| 0 < it.present().number);
+        let ranges = || group.ranges.iter().filter(has_changed).filter(|it| !it.awaits_cleaning(&group.me));
+        let Some((cell, _)) = group.sites.get(&site).zip(ranges().next()) else { return Ok(TxClock::MAX) };
+        let progress = self.cell.progress(group, None).await?;
+        let held = ranges().filter_map(|range| {
+            // A range without watermarks gets its rows from a full sync.
+            group.held_after(range, &Some(progress.marks(range.id)).filter(Watermarks::has_any)?, cell)
+        });
+        Ok(held.min().unwrap_or(TxClock::MAX))
     }
 
     /// Applies a site's next writes, up to a timestamp limit. Returns the positions of the ranges
@@ -262,12 +284,14 @@ impl GeoLink<'_> {
         memory: &mut LinkMemory,
     ) -> Result<(SourceState, BTreeSet<usize>), GeoError> {
         let only_pulls = std::mem::take(&mut memory.only_pulls);
+        let until = until.min(self.held_after(group, site).await?);
         let mut progress: SiteProgress = self.cell.progress_row(group, ProgressKey::Site(site), None).await?;
         // The length changes only between turns, so that it applies to every response in a turn.
         let next_length = memory.lengths.entry(site).or_default();
-        let (after, length) = (self.after(group, &progress), *next_length);
+        let (after, shape) =
+            (self.after(group, &progress), (*next_length, memory.replay.keeps_versions(Instant::now())));
         let (mut state, mut changes) =
-            self.fetch(group, (site, progress.seen().last_write), after, until, waits, length).await?;
+            self.fetch(group, (site, progress.seen().last_write), after, until, waits, shape).await?;
         let began = Instant::now();
         loop {
             if state.is_rolled_back {
@@ -288,10 +312,15 @@ impl GeoLink<'_> {
             let is_current = self.cell.group(&group.name).is_ok_and(|it| *it == *group);
             // Prefetch the next response while this one is being applied.
             let next = continues_turn(&changes, began.elapsed(), only_pulls && is_current)
-                .then(|| self.fetch(group, (site, last_write), after, until, false, length));
-            match join(self.apply(group, site, &state, &mut progress, changes), OptionFuture::from(next))
-                .await
-            {
+                .then(|| self.fetch(group, (site, last_write), after, until, false, shape));
+            let (ends, applying) =
+                (Vec::from_iter(changes.intervals.iter().map(|it| it.end)), Instant::now());
+            let applied =
+                join(self.apply(group, site, &state, &mut progress, changes), OptionFuture::from(next)).await;
+            if applied.0.is_ok() {
+                memory.replay.record(&ends, applying.elapsed(), Instant::now());
+            }
+            match applied {
                 (Err(GeoError::Rows(RequestError::Gone { oldest })), _) => {
                     let after = self.after(group, &progress).into_iter().enumerate();
                     // Also compare with the range's limit. The watermark of a site that no longer
@@ -350,12 +379,18 @@ impl GeoLink<'_> {
                 }
             }
             let (rows, bytes) = (interval.rows.len(), interval.rows.iter().map(Copied::bytes).sum());
-            let mut ops = vec![reached.op()];
+            let (mut ops, mut written) = (vec![reached.op()], BTreeSet::new());
             for row in interval.rows {
                 let position = group.position(row.table, &row.key).filter(|_| row.origin.site == site);
                 let range = &group.ranges[position.ok_or_else(|| GeoError::wrong_response(self.source))?];
+                if written.insert(row.table) {
+                    self.cell.check_uniqueness(group, range, self.source, state)?;
+                }
                 ops.push(self.copy_op(group, range, row, reached.of(range.id).watermark, true)?);
             }
+            ops.extend(
+                written.intersection(&changes.skipped).map(|table| history_gaps::record(group, *table)),
+            );
             reached.time = Some(self.commit_interval(group, ops).await?);
             *progress = reached;
             self.run.changed.notify_one();
@@ -437,8 +472,13 @@ mod tests {
 
     #[test]
     fn a_turn_is_extended_only_for_a_backlog_without_other_work() {
-        let changes =
-            |more, too_old| SiteChanges { intervals: Vec::new(), limits: Vec::new(), too_old, more };
+        let changes = |more, too_old| SiteChanges {
+            intervals: Vec::new(),
+            limits: Vec::new(),
+            too_old,
+            more,
+            skipped: BTreeSet::new(),
+        };
         let backlog = changes(true, Vec::new());
         assert!(continues_turn(&backlog, Duration::ZERO, false));
         assert!(continues_turn(&backlog, TURN, true));

@@ -211,7 +211,10 @@ impl Geo {
             conflicts =
                 counts.into_iter().fold(self.count_conflicts(group, since).await?, u64::saturating_add);
         }
-        let mut from = group.ranges.iter().any(|range| !range.divergent_spans().is_empty()).then(Bytes::new);
+        // Without a failover, only a cell that has joined as a replica can have set rows aside.
+        let may_exist = group.ranges.iter().any(|range| !range.divergent_spans().is_empty())
+            || !self.own_divergent_writes(group, &KeyRange::ALL, false).await?.entries.is_empty();
+        let mut from = may_exist.then(Bytes::new);
         while let Some(start) = from {
             let (page, _) =
                 self.all_divergent_writes(group, KeyRange { start: start.clone(), end: None }, false).await?;

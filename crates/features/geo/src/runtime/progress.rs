@@ -8,6 +8,7 @@
 use super::{Geo, GeoError};
 use crate::rules::coverage::{Coverage, Gaps, SeenHistory, SiteGaps};
 use crate::rules::full_sync::RangeSync;
+use crate::rules::replicas::reached_writer;
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, try_join_all};
 use serde::de::DeserializeOwned;
@@ -19,7 +20,7 @@ use skein_cell::{codec, step_deadline};
 use skein_cohort::RequestError;
 use skein_model::anchor::place;
 use skein_model::system_tables::GEO_PROGRESS;
-use skein_model::{CellId, Expect, Origin, RowOp, SiteId, TxClock, WriteOp};
+use skein_model::{CellId, Expect, Origin, RowOp, SiteId, TableId, TxClock, WriteOp};
 use std::collections::BTreeMap;
 
 /// Identifies one of a group's rows in [`GEO_PROGRESS`].
@@ -39,11 +40,18 @@ pub(super) enum ProgressKey {
     Repair(CellId),
     /// The cut up to which this cell has recorded its downtime.
     Heartbeat,
+    /// How far the full sync of the range with this ID has copied its idempotency records.
+    Records(u64),
+    /// The row's timestamp is the last [gap](super::history_gaps) in the table's history.
+    Gap(TableId),
+    /// The row's timestamp is when this cell last finished
+    /// [joining](crate::rules::replicas::is_joining) a range of the table.
+    Joined(TableId),
 }
 
 impl ProgressKey {
-    /// `| group's ID u64 be | kind u64 be | site, range or cell u64 be | placement |`
-    fn of(self, group: &GeoGroup) -> Bytes {
+    /// `| group's ID u64 be | kind u64 be | site, range, cell or table u64 be | placement |`
+    pub(super) fn of(self, group: &GeoGroup) -> Bytes {
         let [kind, number] = match self {
             ProgressKey::Site(site) => [0, site.0],
             ProgressKey::Merge(range) => [1, range],
@@ -52,8 +60,17 @@ impl ProgressKey {
             ProgressKey::Check(cell) => [4, cell.0],
             ProgressKey::Repair(cell) => [5, cell.0],
             ProgressKey::Heartbeat => [6, 0],
+            ProgressKey::Records(range) => [7, range],
+            ProgressKey::Gap(table) => [8, table.0],
+            ProgressKey::Joined(table) => [9, table.0],
         };
         place(GEO_PROGRESS, [group.id, kind, number].map(u64::to_be_bytes).concat(), group.hash())
+    }
+
+    /// The operation that unconditionally writes or deletes the row.
+    pub(super) fn put(self, group: &GeoGroup, value: Option<&impl Serialize>) -> RowOp {
+        let op = value.map_or(WriteOp::Delete, |value| WriteOp::Update(to_value(value)));
+        RowOp::new(GEO_PROGRESS, self.of(group), op)
     }
 }
 
@@ -177,6 +194,15 @@ impl GeoProgress {
         self.0.values().any(|site| site.of(range).has_uncovered_rows())
     }
 
+    /// Whether a full sync, running or abandoned, has brought only some of the writer's newer rows.
+    pub(super) fn is_torn(&self, group: &GeoGroup, range: &GeoRange, running: Option<&RangeSync>) -> bool {
+        let marks = self.marks(range.id);
+        let abandoned =
+            Watermarks(self.0.iter().map(|(site, it)| (*site, it.of(range.id).abandoned)).collect());
+        running.is_some_and(|it| it.is_ahead(group, range, &marks))
+            || reached_writer(group, range, &marks) < reached_writer(group, range, &abandoned)
+    }
+
     /// Returns operations that record how far an unfinished full sync may have progressed. Commit
     /// them in the transaction that replaces or deletes the sync's progress row.
     pub(super) fn abandon(
@@ -226,8 +252,7 @@ impl Geo {
         key: ProgressKey,
         value: Option<&impl Serialize>,
     ) -> Result<(), GeoError> {
-        let op = value.map_or(WriteOp::Delete, |value| WriteOp::Update(to_value(value)));
-        self.commit(vec![RowOp::new(GEO_PROGRESS, key.of(group), op)]).await.map(drop)
+        self.commit(vec![key.put(group, value)]).await.map(drop)
     }
 
     /// Reads the replication progress for all sites.
@@ -288,9 +313,12 @@ impl Geo {
     pub(super) async fn forget_progress(&self, group: &GeoGroup) -> Result<(), GeoError> {
         let sites = group.sites.keys().map(|site| ProgressKey::Site(*site));
         let keys = sites.chain(group.ranges.iter().map(|range| ProgressKey::Merge(range.id)));
+        let keys = keys.chain(group.ranges.iter().map(|range| ProgressKey::Records(range.id)));
         let cells = group.document.cells.values();
         let keys =
             keys.chain(cells.flat_map(|it| [ProgressKey::Check(it.cell), ProgressKey::Repair(it.cell)]));
+        let tables = group.tables().into_iter();
+        let keys = keys.chain(tables.flat_map(|it| [ProgressKey::Gap(it), ProgressKey::Joined(it)]));
         let delete = |key: ProgressKey| RowOp::new(GEO_PROGRESS, key.of(group), WriteOp::Delete);
         self.commit(
             keys.chain([ProgressKey::Report, ProgressKey::Counts, ProgressKey::Heartbeat])

@@ -255,7 +255,8 @@ mod tests {
     use super::*;
     use crate::rules::full_sync::RangeSync;
     use crate::rules::messages::{
-        ChangesWanted, Copied, LinkReply, LinkRequest, LinkResponse, Links, SourceState, is_refusal, pack,
+        ChangesWanted, Copied, LinkReply, LinkRequest, LinkResponse, Links, SourceState, VERSION, is_refusal,
+        pack_reply, pack_request,
     };
     use bytes::Bytes;
     use skein_api::geo::document::GeoMember;
@@ -272,7 +273,7 @@ mod tests {
     impl Forger {
         fn set(&self, cell: &str, state: SourceState, response: LinkResponse) {
             let reply = LinkReply { state, lineage: None, answer: response, bytes: 0 };
-            locked(&self.0).insert(cell.to_owned(), pack(&Ok::<_, String>(reply)));
+            locked(&self.0).insert(cell.to_owned(), pack_reply(VERSION, Ok(reply)));
         }
     }
 
@@ -371,10 +372,11 @@ mod tests {
                 last_write,
                 waits: false,
                 interval_rows: 1,
+                keeps_versions: true,
             };
             let (layout, question) = (digest(&group.layout()), Question::Changes(wanted));
             let request = LinkRequest { from: CellId(2), to: CellId(1), layout, known: [0; 2], question };
-            assert_eq!(is_refusal(&cell.answer_link("g", pack(&request)).await), is_refused);
+            assert_eq!(is_refusal(&cell.answer_link("g", pack_request(VERSION, request)).await), is_refused);
             assert_eq!(cell.group("g").unwrap().rollback, None);
         }
 

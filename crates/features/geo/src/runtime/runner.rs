@@ -7,7 +7,7 @@ use super::receipts::ReceiptBooks;
 use super::rollback::ProcessHistory;
 use super::scheduled_check::ScheduledCheck;
 use super::stalls::StallDetector;
-use super::{Geo, GeoError};
+use super::{Caches, Geo, GeoError};
 use crate::rules::full_sync::RangeSync;
 use crate::rules::messages::{Links, SourceState};
 use futures_util::future::{BoxFuture, join, join_all, join3};
@@ -51,18 +51,16 @@ pub(crate) struct Replicate {
     links: Arc<dyn Links>,
     receipts: Arc<ReceiptBooks>,
     history: Arc<ProcessHistory>,
+    caches: Arc<Caches>,
     tasks: JoinSet<((), ())>,
     /// The running tasks, keyed by group ID and document version.
     running: BTreeMap<(u64, u64), AbortHandle>,
 }
 
 impl Replicate {
-    pub(super) fn new(
-        links: Arc<dyn Links>,
-        receipts: Arc<ReceiptBooks>,
-        history: Arc<ProcessHistory>,
-    ) -> Replicate {
-        Replicate { links, receipts, history, tasks: JoinSet::new(), running: BTreeMap::new() }
+    pub(super) fn new(geo: &Geo) -> Replicate {
+        let Geo { links, receipts, history, caches, values: _ } = geo.clone();
+        Replicate { links, receipts, history, caches, tasks: JoinSet::new(), running: BTreeMap::new() }
     }
 }
 
@@ -75,6 +73,7 @@ impl Job for Replicate {
             links: self.links.clone(),
             receipts: self.receipts.clone(),
             history: self.history.clone(),
+            caches: self.caches.clone(),
         };
         let (groups, slices) = (cell.groups(), cell.led_slices());
         let led = || groups.iter().filter(|group| slices.iter().any(|led| led.slice.has(group.hash())));
@@ -289,16 +288,23 @@ impl GeoRun {
         if group.ranges.iter().all(|range| range.filled && !range.is_opening(&group.me)) {
             return Ok(());
         }
-        let progress = cell.progress(&group, None).await?;
+        // Read the full syncs first, because completing a sync advances the watermarks.
+        let (full_syncs, progress) =
+            (cell.full_syncs(&group, None).await?, cell.progress(&group, None).await?);
         let (mut filled, mut opened) = (Vec::new(), Vec::new());
-        for range in &group.ranges {
+        for (position, (range, full_sync)) in group.ranges.iter().zip(full_syncs).enumerate() {
             let marks = progress.marks(range.id);
             let writer = range.epochs.as_ref().map_or(&group.me[..], |epochs| epochs.last_open());
             // If this cell is the writer, a watermark for any site shows that the initial copy is
             // complete. A watermark for this cell's own writes is not required, because after a
             // restore the other cells may not have received any of those writes.
             if !range.filled
-                && (writer != group.me || group.may_open(range, &marks))
+                && match writer == group.me {
+                    true => {
+                        group.may_open(range, &marks) && self.has_all_unique_keys(&group, position, &marks)
+                    }
+                    false => !progress.is_torn(&group, range, full_sync.as_ref()),
+                }
                 && (group.reached(&marks, writer) != TxClock::ZERO || (writer == group.me && marks.has_any()))
             {
                 filled.push(range.id);
@@ -316,6 +322,19 @@ impl GeoRun {
             tracing::info!(group = self.name, %start, "this cell has become the writer");
         }
         Ok(())
+    }
+
+    /// Whether a restored writer can check the range's unique indexes, if it has any. Every other
+    /// cell must have reported that it has no more of the original cell's writes.
+    fn has_all_unique_keys(&self, group: &GeoGroup, position: usize, marks: &Watermarks) -> bool {
+        let former =
+            || group.sites.iter().filter(|(site, cell)| **cell == group.me && **site != self.home.site);
+        let has_no_more = |state: &SourceState| {
+            let theirs = state.marks.get(position);
+            theirs.is_some_and(|theirs| former().all(|(site, _)| theirs.of(*site) <= marks.of(*site)))
+        };
+        self.cell.unique_fields(group.ranges[position].share.table).is_empty()
+            || locked(&self.links).values().all(|it| it.state.as_ref().is_some_and(has_no_more))
     }
 
     /// Ends the recovery from a rollback, once all other cells have sent their rows.

@@ -144,7 +144,7 @@ impl ScheduledCheck {
             0 => alerts.clear(AlertKind::DivergentWrites, format!("group {name}")),
             writes => {
                 let detail = format!(
-                    "a failover left {} unreplicated; see `skein group divergent {name}`",
+                    "a failover or a new replica has set {} aside; see `skein group divergent {name}`",
                     count(writes as usize, "write")
                 );
                 alerts.raise(AlertKind::DivergentWrites, format!("group {name}"), detail);

@@ -1,15 +1,17 @@
 //! The source side of replication: serves requests from the other cells in a group, with long
 //! polling for changes. Request handling is stateless, so any peer can serve any request.
 
-use super::progress::GeoProgress;
+use super::progress::{GeoProgress, ProgressKey, ProgressRow};
+use super::records::without_records;
 use super::{Geo, GeoError, copied_scan};
 use crate::rules::compare::{CheckQuestion, CheckResponse};
 use crate::rules::coverage::SeenHistory;
 use crate::rules::intervals::IntervalBuilder;
 use crate::rules::messages::{
     ChangesWanted, Copied, LinkReply, LinkRequest, LinkResponse, PAGE_BYTES, QUESTION_BYTES_MAX, Question,
-    SiteChanges, SourceState, pack, unpack,
+    SiteChanges, SourceState, pack_reply, unpack_request, version_of,
 };
+use crate::rules::replicas::is_joining;
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, select_all, try_join_all};
 use skein_catalog::geo::group::{GeoGroup, GeoRange, digest};
@@ -22,6 +24,7 @@ use skein_model::{KeyRange, Pick, Slice, TableId, TxClock, row_hash};
 use skein_storage::blocking;
 use skein_storage::rows::{IndexEntry, ScanRow};
 use skein_values::LargeRow;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
@@ -53,12 +56,13 @@ impl Geo {
     /// changes.
     pub fn answer_link<'a>(&'a self, group: &'a str, request: Bytes) -> BoxFuture<'a, Bytes> {
         Box::pin(async move {
-            let reply = match unpack(&request, QUESTION_BYTES_MAX) {
+            let reply = match unpack_request(&request, QUESTION_BYTES_MAX) {
                 Ok(request) => self.reply(group, request).await.map_err(|error| error.to_string()),
                 Err(why) => Err(why),
             };
-            let packed = blocking(move || pack(&reply)).await;
-            packed.unwrap_or_else(|error| pack(&Err::<LinkReply, String>(error.to_string())))
+            let version = version_of(&request);
+            let packed = blocking(move || pack_reply(version, reply)).await;
+            packed.unwrap_or_else(|error| pack_reply(version, Err(error.to_string())))
         })
     }
 
@@ -99,6 +103,7 @@ impl Geo {
                 restored_at: self.home().former.map(|(_, at)| at),
                 is_cleaning: group.ranges.iter().any(|range| range.cleaning.is_some()),
                 lineage: digest(&group.lineage()),
+                unique_indexes: None,
             };
             return Ok(GeoCut { group, progress, state });
         }
@@ -129,12 +134,16 @@ impl Geo {
                     answer => answer?,
                 },
             };
-            let waits = matches!(&request.question, Question::Changes(wanted) if wanted.waits);
+            let waits = matches!(&request.question,
+                Question::Changes(wanted) | Question::ChangesAndRecords(wanted) if wanted.waits);
             let is_empty = matches!(&answer, LinkResponse::Changes(it)
                 if !it.more && it.too_old.is_empty() && it.intervals.iter().all(|it| it.rows.is_empty()));
             if !waits || !is_empty || lineage.is_some() || ends <= Instant::now() {
                 self.audit(&now.group, &request.question, &answer);
-                return Ok(LinkReply { state: now.state, lineage, answer, bytes: 0 });
+                // Read the indexes last, so that none was removed before the rows were written.
+                let unique_indexes = Some(self.ready_unique_indexes(&now.group).await?);
+                let state = SourceState { unique_indexes, ..now.state };
+                return Ok(LinkReply { state, lineage, answer, bytes: 0 });
             }
             sleep(LOOK.start).await;
             // Wait for new writes. Local replicas wake this task when they apply a write, whereas
@@ -184,9 +193,13 @@ impl Geo {
                 self.own_routes(&now.group.name, step_deadline()).await.map(LinkResponse::Routes)
             }
             Question::Check(question) => self.answer_check(now, question).await.map(LinkResponse::Check),
-            Question::Changes(wanted) => self.changes(now, wanted).await.map(LinkResponse::Changes),
-            Question::Rows { range, at, from, have, recovers } => {
-                let range = now.group.ranges.get(*range).filter(|it| it.share.keys.contains(from));
+            Question::Changes(wanted) => {
+                self.changes(now, wanted).await.map(without_records).map(LinkResponse::Changes)
+            }
+            Question::ChangesAndRecords(wanted) => self.changes(now, wanted).await.map(LinkResponse::Changes),
+            Question::Records { range, from } => self.page_of_records(now, *range, from).await,
+            Question::Rows { range: position, at, from, have, recovers } => {
+                let range = now.group.ranges.get(*position).filter(|it| it.share.keys.contains(from));
                 let range = range.ok_or_else(malformed)?;
                 // A writer that was restored from a backup serves rows even before it has dealt
                 // with its own divergent writes. Its initial copy may depend on another cell, which
@@ -199,7 +212,17 @@ impl Geo {
                         range.share
                     )));
                 }
-                let (rows, next) = self.page_of(range, time(at), from, have).await?;
+                let joined: ProgressRow<()> =
+                    self.progress_row(&now.group, ProgressKey::Joined(range.share.table), None).await?;
+                let (rows, next) =
+                    if is_joining(&now.group, range, now.state.site, &now.state.marks[*position]) {
+                        (Vec::new(), None)
+                    } else if Some(time(at)) < joined.time {
+                        // At that timestamp, this cell still had rows that are not the writer's.
+                        return Ok(LinkResponse::Gone);
+                    } else {
+                        self.page_of(range, time(at), from, have).await?
+                    };
                 Ok(LinkResponse::Rows {
                     rows,
                     next,
@@ -247,7 +270,10 @@ impl Geo {
                 }
             }
             match self.intervals(now, wanted, &limits).await {
-                Ok(Ok(changes)) => {
+                Ok(Ok(mut changes)) => {
+                    if site != now.state.site {
+                        self.add_own_gaps(group, after, &mut changes).await?;
+                    }
                     let times = changes.intervals.iter().flat_map(|it| &it.rows).map(|row| row.origin.time);
                     times.max().filter(|_| site == now.state.site).inspect(|time| self.history.add(*time));
                     return Ok(SiteChanges { too_old, ..changes });
@@ -261,6 +287,25 @@ impl Geo {
         }
     }
 
+    /// Tells the target about the versions that this cell cannot relay, because it skipped them.
+    async fn add_own_gaps(
+        &self,
+        group: &GeoGroup,
+        after: &[TxClock],
+        changes: &mut SiteChanges,
+    ) -> Result<(), RequestError> {
+        let tables: BTreeSet<TableId> =
+            changes.intervals.iter().flat_map(|it| &it.rows).map(|it| it.table).collect();
+        for (range, after) in group.ranges.iter().zip(after) {
+            // A gap is recorded later than the origins of the versions in it.
+            let table = range.share.table;
+            if tables.contains(&table) && *after < self.gap_in(group, table, None).await? {
+                changes.skipped.insert(table);
+            }
+        }
+        Ok(())
+    }
+
     /// Reads the requested writes up to each range's limit. The inner error is the position of a
     /// range in which a version is no longer retained.
     async fn intervals(
@@ -269,12 +314,17 @@ impl Geo {
         wanted: &ChangesWanted,
         limits: &[TxClock],
     ) -> Result<Result<SiteChanges, usize>, RequestError> {
-        let changes =
-            |intervals, more| SiteChanges { intervals, limits: limits.to_vec(), too_old: Vec::new(), more };
+        let changes = |(intervals, skipped), more| SiteChanges {
+            intervals,
+            limits: limits.to_vec(),
+            too_old: Vec::new(),
+            more,
+            skipped,
+        };
         let spans =
             wanted.after.iter().copied().zip(limits.iter().copied()).filter(|(after, limit)| after < limit);
         let Some((since, end)) = spans.reduce(|a, b| (a.0.min(b.0), a.1.max(b.1))) else {
-            return Ok(Ok(changes(Vec::new(), false)));
+            return Ok(Ok(changes((Vec::new(), BTreeSet::new()), false)));
         };
         let [first, last] = [since, end].map(|time| IndexEntry::first_after(wanted.site, time));
         let window = ScanWindow { pick: Pick::Between, since, until: Some(now.state.cut) };
@@ -282,7 +332,7 @@ impl Geo {
             ScanRequest { window, keys_only: false, ..ScanRequest::keys(ORIGINS, first, Some(last)) };
         let (mut scan, mut builder, home) = (
             self.scan(request, step_deadline()).await?,
-            IntervalBuilder::new(wanted.interval_rows),
+            IntervalBuilder::new(wanted.interval_rows, wanted.keeps_versions),
             self.home(),
         );
         while let rows = scan.next(usize::MAX, CHUNK_BYTES).await?

@@ -3,14 +3,14 @@
 
 use super::source::{CHUNK_BYTES, LEADS_ELSEWHERE};
 use super::{Geo, GeoError};
-use crate::rules::messages::{
-    LinkReply, LinkRequest, LinkResponse, Question, RESPONSE_BYTES_MAX, pack, unpack,
-};
+use crate::rules::messages::{LinkReply, LinkRequest, LinkResponse, Question};
+use crate::rules::replicas::is_joining;
 use futures_util::future::{BoxFuture, join, join_all};
 use skein_api::geo::document::{GeoDocument, GeoMember, Share};
 use skein_api::geo::survey::{CellRoutes, CohortRoute, GeoPlan, MemberPlan, RangePlan};
 use skein_catalog::geo::group::{GeoGroup, digest};
 use skein_catalog::geo::state::GeoChange;
+use skein_catalog::geo::watermarks::Watermarks;
 use skein_catalog::{CatalogError, Refusal};
 use skein_cell::ScanRequest;
 use skein_cohort::RequestError;
@@ -53,17 +53,21 @@ impl Geo {
             let (mut geo, before) = (state.geo.clone(), state.geo.groups.get(name));
             let put = GeoChange::Put { document, cell: self.cell(), if_number: None };
             geo.change(name, &put, state.home(), &state.schema).map_err(invalid)?;
+            geo.check_unique_indexes(&state.schema, (&state.geo, &state.schema)).map_err(invalid)?;
             let group = geo.groups.get(name).ok_or_else(|| GeoError::NoGroup(name.to_owned()))?;
             let ranges = async {
                 let mut ranges = Vec::new();
                 for range in &group.ranges {
                     let size = timeout_at(deadline, self.measure(&range.share, deadline)).await;
                     let (rows, bytes) = size.ok().and_then(Result::ok).unzip();
+                    let is_new = before.is_none_or(|it| it.ranges.iter().all(|old| old.id != range.id));
+                    let is_replica = is_joining(group, range, state.home().site, &Watermarks::default());
                     ranges.push(RangePlan {
                         range: range.share.to_string(),
                         table: range.share.name.clone(),
                         id: range.share.table,
-                        is_new: before.is_none_or(|it| it.ranges.iter().all(|old| old.id != range.id)),
+                        is_new,
+                        is_replaced: is_new && is_replica && range.piece_of.is_none(),
                         rows,
                         bytes,
                     });
@@ -118,10 +122,8 @@ impl Geo {
             known: [0; 2],
             question,
         };
-        let response =
-            timeout(RESPONSE_WITHIN, self.links.ask(&group.name, cell, member, pack(&request))).await;
-        let response = response.map_err(|_| format!("no response within {RESPONSE_WITHIN:?}"))??;
-        match unpack::<Result<LinkReply, String>>(&response, RESPONSE_BYTES_MAX)? {
+        let reply = timeout(RESPONSE_WITHIN, self.exchange(&group.name, cell, member, request)).await;
+        match reply.map_err(|_| format!("no response within {RESPONSE_WITHIN:?}"))?? {
             Ok(LinkReply { answer: LinkResponse::OtherLayout(theirs), .. }) => {
                 layout.other_id(&theirs, cell).map_or(Ok(false), Err)
             }

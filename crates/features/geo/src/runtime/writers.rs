@@ -1,7 +1,7 @@
 //! Switchover and failover of a group's writers, and the operator's approval of large deletions.
 
 use super::progress::{ProgressKey, ProgressRow};
-use super::{Geo, GeoError, copied_scan};
+use super::{Geo, GeoError, copied_scan, history_gaps};
 use crate::rules::full_sync::{RangeSync, has_first_copy};
 use crate::rules::intervals::{BYTES_MAX, ROWS_MAX};
 use crate::rules::messages::{Question, SourceState};
@@ -43,6 +43,7 @@ impl Geo {
             for (range, marks) in
                 group.ranges.iter().zip(&state.marks).filter(|(range, _)| ranges.contains(&range.id))
             {
+                self.check_same_unique_indexes(range, (&group.me, to), &state)?;
                 if LAG_MAX < Duration::from_micros(now.0.saturating_sub(group.reached(marks, &group.me).0)) {
                     let why = format!(
                         "{to} is far behind in replicating {}; wait until it has caught up",
@@ -99,13 +100,25 @@ impl Geo {
                     // If the sync that replaces divergent writes needs a lost cell, the range's
                     // other full syncs are blocked behind it, so do not wait for them.
                     let is_blocked = lost.iter().any(|cell| range.is_cleaned_from(cell, &group.me));
-                    is_syncing |= full_sync.is_some_and(|it| !unable.contains(&it.source) && !is_blocked);
+                    let will_end =
+                        full_sync.as_ref().is_some_and(|it| !unable.contains(&it.source) && !is_blocked);
+                    is_syncing |= will_end;
                     if !progress.marks(range.id).has_any() {
                         let why = format!(
                             "this cell has no complete copy of {}; fail over to another cell",
                             range.share
                         );
                         return Err(GeoError::Refused(why));
+                    }
+                    let is_mixed =
+                        range.cleaning.is_some() || progress.is_torn(&group, range, full_sync.as_ref());
+                    if is_mixed && !will_end && !self.unique_fields(range.share.table).is_empty() {
+                        return Err(GeoError::Refused(format!(
+                            "this cell has not finished a full sync of {}, so a unique index may have \
+                             duplicates; fail over to another cell, or remove the table's unique indexes, \
+                             fail over, and create them again",
+                            range.share
+                        )));
                     }
                     // Check that the writes made by earlier writers still exist in some cell,
                     // because an earlier writer may have lost them in a restore.
@@ -247,7 +260,7 @@ impl Geo {
         }
         let full_sync: ProgressRow<RangeSync> =
             self.progress_row(group, ProgressKey::Merge(range.id), None).await?;
-        self.commit(vec![full_sync.without_value().op()]).await?;
+        self.commit(vec![full_sync.without_value().op(), history_gaps::record(group, share.table)]).await?;
         if 0 < adopted {
             tracing::warn!(
                 group = group.name,

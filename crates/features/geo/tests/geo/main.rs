@@ -4,6 +4,8 @@
 mod checks;
 mod conflicts;
 mod copies;
+mod replicas;
+mod restrictions;
 mod rollbacks;
 mod sizes;
 mod world;

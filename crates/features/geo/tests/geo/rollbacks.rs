@@ -7,6 +7,7 @@ use crate::world::{
 use skein_admin::Tables;
 use skein_api::alerts::AlertKind;
 use skein_catalog::Command;
+use skein_catalog::geo::restrictions::LOCAL_GUARD;
 use skein_catalog::geo::state::GeoChange;
 use skein_geo::Geo;
 use skein_model::{Expect, RowOp, Ttl, TxClock, WriteOp};
@@ -230,7 +231,9 @@ async fn retained_tombstones_are_neither_visible_to_clients_nor_reclaimable() {
         .await;
     }
     let update = RowOp::new(CARTS, "local".into(), WriteOp::Update(json("3")));
-    write(ams, vec![RowOp { expect: vec![Expect::NotAfter(TxClock::ZERO)], ..update }]).await.unwrap();
+    write(ams, vec![RowOp { expect: vec![LOCAL_GUARD, Expect::NotAfter(TxClock::ZERO)], ..update }])
+        .await
+        .unwrap();
     world.close().await;
 }
 

@@ -31,6 +31,8 @@ struct Network {
     cells: BTreeMap<CellId, Geo>,
     cuts: BTreeSet<(CellId, CellId)>,
     drops_large_responses_to: Option<CellId>,
+    /// The cell that speaks only the protocol of Skein 0.9 as a source.
+    previous_release: Option<CellId>,
 }
 
 struct TestLinks(CellId, Arc<Mutex<Network>>);
@@ -50,6 +52,9 @@ impl Links for TestLinks {
             cell.cloned().ok_or("the link is cut")
         };
         Box::pin(async move {
+            // A request that ends after its version is rejected in that version.
+            let is_unknown = self.1.lock().unwrap().previous_release == Some(member.cell) && request[0] != 5;
+            let request = if is_unknown { Bytes::from_static(&[5]) } else { request };
             let response = reach()?.answer_link(group, request).await;
             if LARGE_BYTES < response.len() && self.1.lock().unwrap().drops_large_responses_to == Some(self.0)
             {
@@ -217,6 +222,11 @@ impl World {
     /// Selects a cell that receives no response that contains a [`large_value`].
     pub fn drop_large_responses_to(&self, cell: Option<usize>) {
         self.network.lock().unwrap().drops_large_responses_to = cell.map(|at| self.cells[at].cell());
+    }
+
+    /// Makes a cell reject requests that Skein 0.9 does not know.
+    pub fn act_as_previous_release(&self, at: usize) {
+        self.network.lock().unwrap().previous_release = Some(self.cells[at].cell());
     }
 
     pub async fn become_equal(&self) {

@@ -67,6 +67,18 @@ pub trait Replication: Send + Sync {
         with_lag: bool,
     ) -> BoxFuture<'a, HttpResult<GeoHeaders>>;
 
+    /// The last timestamp at which replication skipped versions of these rows, or zero. The result
+    /// includes every gap up to `until`, or up to now if that is `None`.
+    fn last_gap<'a>(
+        &'a self,
+        table: TableId,
+        keys: &'a KeyRange,
+        until: Option<TxClock>,
+    ) -> BoxFuture<'a, Result<TxClock, skein_cell::RequestError>>;
+
+    /// Another handle, for a response that outlives its request.
+    fn boxed(&self) -> Box<dyn Replication>;
+
     /// Validates the `Copies` header before anything is written.
     fn plan_copies(&self, ops: &[RowOp], copies: &HeaderValue) -> HttpResult<AwaitCopies>;
 }

@@ -177,10 +177,7 @@ impl GroupClient {
         let region = &stage.regions[self.region];
         let table = seen.as_ref().map_or(stage.pick(tables), |it| it.0.table);
         let is_shared = TABLES[..region.shared_tables.get()].contains(&table);
-        let Some(site) = region.site.get().filter(|_| is_shared || table != ORDERS || self.region == 0)
-        else {
-            return;
-        };
+        let Some(site) = region.site.get() else { return };
         let number = stage.writes.borrow().len();
         let bytes = Bytes::from(number.to_string());
         let more = (0..stage.pick(&[0, 0, 1, 3])).map(|_| self.row(table));
@@ -206,6 +203,8 @@ impl GroupClient {
         };
         let ops: Vec<RowOp> = changes.iter().map(op).collect();
         let (id, condition) = (self.cell.draw_tx_id(&ops), seen.map(|(_, time)| time));
+        let is_conditional =
+            condition.is_some() || changes.values().any(|it| matches!(it, Change::Create(_)));
         let demand = condition.map_or(Demand::None, |since| Demand::Unchanged { since, held: [].into() });
         let asked = Asked::Write { id: id.clone(), demand, changes: changes.clone() };
         let call = (table != OFFERS).then(|| self.begin(asked));
@@ -234,6 +233,12 @@ impl GroupClient {
             Err(Trouble::Nothing(why) | Trouble::Gone(why)) => CallResult::Nothing(why),
             Err(Trouble::Broken(why)) => return stage.broken.set(Some(why)),
         };
+        if is_conditional && is_shared && table != ORDERS {
+            stage.count("conditions on rows that all cells write");
+            if matches!(response, CallResult::Committed(_) | CallResult::Stale(_) | CallResult::Collision) {
+                return stage.broken.set(Some(format!("one cell has decided write {number}: {response:?}")));
+            }
+        }
         {
             let write = &mut stage.writes.borrow_mut()[number];
             stage.trace.say(|| format!("{} writes {:?}: {response:?}", region.name, write.changes));

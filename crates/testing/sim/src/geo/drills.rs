@@ -6,6 +6,7 @@ use super::stage::{Act, CARTS, Drill, GROUP, ORDERS, Stage, soon};
 use super::stories::HOUR_MICROS;
 use crate::machine::EPOCH_MICROS;
 use futures_util::future::{join, select};
+use skein_catalog::geo::restrictions::LOCAL_GUARD;
 use skein_cell::TxOutcome;
 use skein_check::Row;
 use skein_geo::{CopiesReport, CopiesWanted, CopyState, Geo};
@@ -63,7 +64,9 @@ impl Stage {
                 let _ = Box::pin(cohort.read(table, &row.key, condition, soon())).await;
             }
             let value = Value { content_type: ContentType::Json, bytes: region.to_string().into() };
-            let ops = vec![RowOp::new(table, row.key.clone(), WriteOp::Update(value))];
+            // The condition only chooses the timestamp.
+            let expect = Vec::from_iter(condition.map(|_| LOCAL_GUARD));
+            let ops = vec![RowOp { expect, ..RowOp::new(table, row.key.clone(), WriteOp::Update(value)) }];
             let plan =
                 wanted.map(|it| cell.plan_copies(&ops, it)).transpose().map_err(|it| it.to_string())?;
             let tx =

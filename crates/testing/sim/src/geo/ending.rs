@@ -9,7 +9,7 @@ use skein_cell::{RequestError, TxStatus};
 use skein_check::{Asked, CallResult, Row};
 use skein_geo::{Geo, GeoError};
 use skein_model::system_tables::{CONFLICTS, DIVERGENT_WRITES};
-use skein_model::{Conflict, Origin, Pick, SiteId, TxClock};
+use skein_model::{Conflict, KeyRange, Origin, Pick, SiteId, TableId, TxClock};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -31,6 +31,8 @@ pub struct Remains {
     pub heads: HeldRows,
     /// `None` if the history is incomplete.
     pub versions: Option<HeldRows>,
+    /// For each table, the last timestamp at which the cell reports skipped versions.
+    pub gaps: BTreeMap<TableId, TxClock>,
     pub conflicts: Vec<Conflict>,
     /// The values of the divergent writes that the cell lists, keyed by origin and row key hash.
     pub divergent_writes: BTreeMap<(Origin, u64), Option<Bytes>>,
@@ -66,7 +68,11 @@ async fn remains(cell: Geo, region: usize) -> Result<Remains, GeoError> {
         divergent_writes.insert((Origin { time: TxClock(time), site: SiteId(site) }, hash), value);
     }
     let heads = rows(&cell, Pick::Latest).await?;
-    Ok(Remains { region, group: cell.group(GROUP)?, heads, versions, conflicts, divergent_writes })
+    let mut gaps = BTreeMap::new();
+    for table in TABLES {
+        gaps.insert(table, cell.last_history_gap(table, &KeyRange::ALL, None).await?);
+    }
+    Ok(Remains { region, group: cell.group(GROUP)?, heads, versions, gaps, conflicts, divergent_writes })
 }
 
 /// Resolves all writes with unknown outcomes, waits until the cells converge, and reads their

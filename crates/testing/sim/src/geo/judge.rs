@@ -19,7 +19,10 @@ const AHEAD_MICROS: u64 = 15_000_000;
 struct RowWrite<'a> {
     origin: Origin,
     value: Option<&'a Bytes>,
+    /// Whether the write must not last, because of a failover or because it `is_foreign`.
     is_divergent: bool,
+    /// Whether a replica made the write before it joined the group.
+    is_foreign: bool,
     of: &'a ClientWrite,
 }
 
@@ -42,9 +45,13 @@ pub fn judge(stage: &Stage, cells: &[Remains]) -> Result<(), String> {
         let Some(origin) = of.origin else { continue };
         let is_timely = origin.time.0 < EPOCH_MICROS + stage.micros() + AHEAD_MICROS;
         ensure!(is_timely || stage.plan.story == Story::ClockAhead, "one peer's clock has spread: {of:?}");
+        let joined =
+            cells.iter().find(|it| it.region == of.region).and_then(|it| it.group.ranges[0].indexed_after);
         for (row, change) in &of.changes {
-            let is_divergent = row.table == ORDERS && group.is_divergent(&spans, origin);
-            rows.entry(row).or_default().push(RowWrite { origin, value: change.value(), is_divergent, of });
+            let is_foreign = row.table == ORDERS && of.region != 0 && Some(origin.time) <= joined;
+            let is_divergent = is_foreign || row.table == ORDERS && group.is_divergent(&spans, origin);
+            let write = RowWrite { origin, value: change.value(), is_divergent, is_foreign, of };
+            rows.entry(row).or_default().push(write);
         }
     }
     rows.values_mut().for_each(|writes| writes.sort_by_key(|it| it.origin));
@@ -62,6 +69,8 @@ pub fn judge(stage: &Stage, cells: &[Remains]) -> Result<(), String> {
         judge.serializable(cell, versions).map_err(in_cell)?;
         judge.one_writer(cell, versions).map_err(in_cell)?;
         judge.reads_after(cell, versions).map_err(in_cell)?;
+        judge.foreign_rows(cell, versions).map_err(in_cell)?;
+        judge.every_version(cell, versions).map_err(in_cell)?;
         judge.order(cell, versions).map_err(in_cell)?;
         judge.conflicts(cell, versions).map_err(in_cell)?;
     }
@@ -183,6 +192,13 @@ impl Judge<'_> {
                     ensure!(value.as_ref() == write.value, "{row:?} is listed as {value:?}: {write:?}");
                     self.stage.count("divergent writes listed");
                 }
+                if write.is_foreign {
+                    let is_last =
+                        !writes[at + 1..].iter().any(|it| it.is_foreign && it.of.region == write.of.region);
+                    ensure!(!is_last || listed(write).is_some(), "a replica has lost {row:?}: {write:?}");
+                    self.stage.count("writes of a replica before it joined");
+                    continue;
+                }
                 if !write.is_divergent {
                     continue;
                 }
@@ -226,11 +242,7 @@ impl Judge<'_> {
             let is_listed = |it: &Held| cell.divergent_writes.contains_key(&(it.origin, xxh3_64(&row.key)));
             for (at, version) in versions.iter().enumerate() {
                 let before = at.checked_sub(1).map(|at| &versions[at]);
-                // If another cell has replaced a divergent write with a deletion, a full sync
-                // copies that deletion too.
-                let is_copied_removal =
-                    at == 0 && version.origin.time == TxClock(1) && version.value.is_none();
-                if before.is_some_and(is_listed) || is_copied_removal {
+                if before.is_some_and(is_listed) {
                     continue;
                 }
                 ensure!(self.is_written(row, version), "no client has written {row:?} as {version:?}");
@@ -299,8 +311,9 @@ impl Judge<'_> {
     /// Checks that a read that waited for another cell's write returns that write or a later one.
     fn reads_after(&self, cell: &Remains, versions: &HeldRows) -> Result<(), String> {
         for (row, writes) in &self.rows {
-            let is_read =
-                |it: &&RowWrite<'_>| it.value.is_some() && it.of.changes.keys().next() == Some(*row);
+            let is_read = |it: &&RowWrite<'_>| {
+                it.value.is_some() && !it.is_foreign && it.of.changes.keys().next() == Some(*row)
+            };
             for write in writes.iter().filter(is_read) {
                 let is_early = |it: &(usize, TxClock)| {
                     it.0 == cell.region && it.1 < arrival(versions, row, write.origin)
@@ -311,11 +324,72 @@ impl Judge<'_> {
         Ok(())
     }
 
+    /// Checks that no version that a replica wrote before it joined has reached another cell.
+    fn foreign_rows(&self, cell: &Remains, versions: &HeldRows) -> Result<(), String> {
+        for (row, writes) in &self.rows {
+            for write in writes.iter().filter(|it| it.is_foreign && it.of.region != cell.region) {
+                ensure!(held(versions, row, write.origin).is_none(), "a replica has sent {row:?}: {write:?}");
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks that a cell has every version written since the initial syncs, or reports a gap. Only
+    /// where all cells write may a version lose against that of another cell.
+    fn every_version(&self, cell: &Remains, versions: &HeldRows) -> Result<(), String> {
+        let linked_at = self.stage.facts.borrow().linked_at;
+        let is_due = |it: &&RowWrite<'_>| {
+            let is_remote = it.of.region != cell.region && self.stage.regions[it.of.region].exists.get();
+            is_remote && !it.is_divergent && linked_at < it.of.invoked
+        };
+        for (row, writes) in &self.rows {
+            for write in writes.iter().filter(is_due) {
+                if held(versions, row, write.origin).is_some() {
+                    self.stage.count("versions that have arrived");
+                    continue;
+                }
+                let next = versions.get(*row).into_iter().flatten().find(|it| {
+                    write.origin < it.origin
+                        && !writes.iter().any(|other| other.is_divergent && other.origin == it.origin)
+                });
+                if row.table != ORDERS && next.is_some_and(|it| it.origin.site != write.origin.site) {
+                    continue;
+                }
+                let gap = cell.gaps[&row.table];
+                ensure!(
+                    next.map_or(TxClock(1), |it| it.time) <= gap,
+                    "{row:?} skips to {next:?} after the last gap, {gap}: {write:?}"
+                );
+                self.stage.count("versions in a reported gap");
+            }
+        }
+        Ok(())
+    }
+
+    /// Whether a link may have divided its backlog between the timestamps of two writes, of which
+    /// `lower` became visible at `seen`. It does so before a row's next version.
+    fn may_be_divided(
+        &self,
+        versions: &HeldRows,
+        (lower, seen): (&ClientWrite, TxClock),
+        upper: &ClientWrite,
+    ) -> bool {
+        let overwrites = |(row, writes): (&&Row, &Vec<RowWrite<'_>>)| {
+            let own = Vec::from_iter(writes.iter().filter(|it| it.of.region == lower.region));
+            own.windows(2).any(|pair| {
+                // A relay may have divided the backlog where this cell would not have.
+                let is_pending = 2 < self.stage.plan.cells.len()
+                    || held(versions, row, pair[0].origin).is_none_or(|it| seen <= it.time);
+                is_pending && lower.origin < pair[1].of.origin && pair[1].of.origin <= upper.origin
+            })
+        };
+        self.stage.plan.interval_rows.is_some() || self.rows.iter().any(overwrites)
+    }
+
     /// Checks that replication preserves atomicity and order. A snapshot must not contain part of a
     /// batch. If it contains a write, it must also contain the writes that finished before that
-    /// write began. The check allows for a row that was written several times during a partition,
-    /// in which case only one of its versions is replicated. If backlogs are divided into several
-    /// intervals, the earlier write must also have the earlier timestamp.
+    /// write began. Between two steps of a divided backlog, that holds only if the earlier write
+    /// also has the earlier timestamp.
     fn order(&self, cell: &Remains, versions: &HeldRows) -> Result<(), String> {
         let facts = self.stage.facts.borrow();
         let Some(from) = facts.steady_from else { return Ok(()) };
@@ -330,23 +404,13 @@ impl Judge<'_> {
         for (write, whole, seen) in &copied {
             ensure!(whole <= seen, "half a batch shows from {seen} to {whole}: {write:?}");
             let is_late = |it: &&(&ClientWrite, TxClock, TxClock)| {
-                let is_ordered = self.stage.plan.interval_rows.is_none() || it.0.origin < write.origin;
-                it.0.region == write.region && it.0.responded < write.invoked && is_ordered && *seen < it.1
+                it.0.region == write.region
+                    && it.0.responded < write.invoked
+                    && *seen < it.1
+                    && (it.0.origin < write.origin || !self.may_be_divided(versions, (write, *seen), it.0))
             };
             let late = copied.iter().find(is_late);
             ensure!(late.is_none(), "{write:?} shows at {seen} without the earlier {late:?}");
-        }
-        // Versions are merged only within an interval.
-        let is_one_interval = self.cells.len() == 2 && self.stage.plan.interval_rows.is_none();
-        for (_, cut) in facts.isolations.iter().filter(|_| is_one_interval) {
-            for (row, writes) in &self.rows {
-                let is_within = |it: &ClientWrite| {
-                    cut.start < it.invoked && it.responded < cut.end.saturating_sub(200_000)
-                };
-                let others = writes.iter().filter(|it| it.of.region != cell.region && is_within(it.of));
-                let travelled = others.filter(|it| held(versions, row, it.origin).is_some()).count();
-                ensure!(travelled <= 1, "{travelled} versions of {row:?} from one cut have travelled");
-            }
         }
         Ok(())
     }

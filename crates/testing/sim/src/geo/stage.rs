@@ -195,8 +195,6 @@ pub struct Facts {
     /// The timestamp up to which the original writer's writes had been replicated, as reported by
     /// the run's only failover.
     pub has_until: TxClock,
-    /// Each isolated region, and the period in which it could not pull from any other region.
-    pub isolations: Vec<(usize, Range<u64>)>,
 }
 
 pub struct Stage {

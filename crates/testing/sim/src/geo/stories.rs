@@ -210,10 +210,8 @@ impl Stage {
         }
         self.faults(5_000).await;
         self.calm().await;
-        let (region, from) = (self.pick(&self.living()), self.micros());
-        self.isolate(region);
+        self.isolate(self.pick(&self.living()));
         self.pause(2_000).await;
-        self.facts.borrow_mut().isolations.push((region, from..self.micros()));
     }
 
     /// Retries a switchover until it succeeds. A peer is deliberately partitioned during the first

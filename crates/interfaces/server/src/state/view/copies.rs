@@ -5,18 +5,54 @@ use crate::http::body::Body;
 use crate::http::headers::{RequestHeaders, clip};
 use crate::http::problem::{HttpResult, Kind, Problem};
 use crate::http::rows::{CELL, GeoHeaders, ORIGIN_TX_CLOCK, add_headers, header};
-use crate::state::extensions::AwaitCopies;
+use crate::state::extensions::{AwaitCopies, Replication};
 use bytes::Bytes;
 use http::Response;
 use http::header::{HeaderValue, VARY};
 use skein_catalog::geo::group::GeoGroup;
-use skein_cell::RequestError;
+use skein_cell::{RequestError, WatchEvent};
 use skein_model::access::{Action, TableRef};
 use skein_model::{CellId, KeyRange, RowOp, TableId, TxClock};
 use std::collections::BTreeSet;
 
 /// A write to replicated rows, and the acknowledgements that it waits for.
 pub struct GeoWrite(Option<AwaitCopies>);
+
+/// Ends a watch before it delivers anything beyond versions that replication has skipped.
+pub(crate) struct GapDetector {
+    replication: Option<Box<dyn Replication>>,
+    table: TableId,
+    keys: KeyRange,
+    /// The timestamp after which the client expects every version; zero until the first checkpoint
+    /// of a watch that has no start.
+    since: TxClock,
+}
+
+impl GapDetector {
+    /// Describes the gap, if the client would miss versions by receiving this event.
+    pub(crate) async fn check(&mut self, event: &WatchEvent) -> Result<Option<String>, RequestError> {
+        let until = match event {
+            WatchEvent::Closed(time) if self.since == TxClock::ZERO => {
+                self.since = *time;
+                return Ok(None);
+            }
+            WatchEvent::Closed(time) => *time,
+            WatchEvent::Rows(rows) => rows.iter().map(|row| row.time).max().unwrap_or_default(),
+        };
+        let Some(replication) = self.replication.as_ref().filter(|_| self.since != TxClock::ZERO) else {
+            return Ok(None);
+        };
+        let gap = replication.last_gap(self.table, &self.keys, Some(until)).await?;
+        Ok((self.since < gap).then(|| describe_gap(gap)))
+    }
+}
+
+fn describe_gap(gap: TxClock) -> String {
+    format!(
+        "Replication skipped versions of this table up to {gap}, so this cell's history is complete only \
+         after that timestamp. The cell that accepted the writes may still have them."
+    )
+}
 
 impl View<'_> {
     /// Rejects a request that is meant for another cell.
@@ -96,6 +132,32 @@ impl View<'_> {
         let vary = (VARY, HeaderValue::from_static("Cell, After"));
         let cell = (!keys.is_empty()).then(|| header(CELL, self.state.cell.cell()));
         Ok(cell.map_or_else(Vec::new, |cell| vec![cell, vary]))
+    }
+
+    /// Rejects a read of every version after `since` if replication has skipped some of them. Zero
+    /// stands for the start of the retained history.
+    pub(crate) async fn check_no_gap(
+        &self,
+        table: TableId,
+        keys: &KeyRange,
+        since: TxClock,
+    ) -> HttpResult<()> {
+        let Ok(replication) = self.replication() else { return Ok(()) };
+        let since = match since {
+            TxClock::ZERO => self.schema().retain(table).oldest_readable(self.state.cell.now()),
+            since => since,
+        };
+        let gap = replication.last_gap(table, keys, None).await?;
+        if gap <= since {
+            return Ok(());
+        }
+        Err(Problem::new(Kind::HistoryGone, describe_gap(gap)).member("oldest", gap.0))
+    }
+
+    /// Like [`View::check_no_gap`], for the events of a watch that starts after `since`.
+    pub(crate) fn gap_detector(&self, table: TableId, keys: KeyRange, since: Option<TxClock>) -> GapDetector {
+        let replication = self.replication().ok().map(Replication::boxed);
+        GapDetector { replication, table, keys, since: since.unwrap_or_default() }
     }
 
     /// Validates `Copies` before anything is written. Returns `None` if the write does not involve

@@ -5,6 +5,9 @@ use super::world::{World, ended, eventually};
 use crate::support::{HttpResponse, get, http, put, run};
 use serde_json::Value;
 use std::assert_matches;
+use std::io::{BufRead, BufReader, Write};
+use std::net::TcpStream;
+use std::time::Duration;
 
 fn problem(response: &HttpResponse) -> (u16, String) {
     let body: Value = serde_json::from_str(&response.body).unwrap_or_default();
@@ -135,15 +138,43 @@ fn a_copy_serves_nothing_before_it_is_complete_and_takes_no_writes() {
     let import = run(&["import", "orders", file.to_str().unwrap(), "--key", "id", "--url", &url]);
     assert!(ended(1, &import).contains("written-elsewhere"));
 
-    // Preconditions are evaluated against the versions in the cell that receives the request.
+    // Where all cells write, only unconditional writes and bulk deletions are accepted.
     put(&ams, "/carts/k", "1");
     eventually("it arrives", || get(&osl, "/carts/k").status == 200);
     let etag = get(&osl, "/carts/k").header("etag").unwrap();
     let written = http(&ams, "PUT", "/carts/k", &[("Copies", "all; within=50s")], "2");
-    assert_eq!(problem(&http(&osl, "PUT", "/carts/k", &[("If-Match", &etag)], "3")), is(412, "stale"));
+    assert_eq!(problem(&http(&osl, "PUT", "/carts/k", &[("If-Match", &etag)], "3")), is(409, "in-group"));
     let [time, cell] = ["value-txclock", "cell"].map(|name| written.header(name).unwrap());
     let headers = [("Condition-TxClock", &time[..]), ("Cell", &cell)];
     assert_eq!(problem(&http(&osl, "PUT", "/carts/k", &headers, "3")), is(412, "other-cell"));
     assert_eq!(get(&osl, "/carts/k").body, "2");
-    assert_eq!(http(&ams, "PUT", "/carts/k", &headers, "3").status, 200);
+    assert_eq!(problem(&http(&ams, "PUT", "/carts/k", &headers, "3")), is(409, "in-group"));
+    assert_eq!(problem(&http(&ams, "PATCH", "/carts/k?add=1", &[], "")), is(409, "in-group"));
+    assert_eq!(http(&ams, "DELETE", "/carts?prefix=k", &[], "").body, "{\"rows\":1,\"more\":false}\n");
+}
+
+#[test]
+fn watches_and_history_in_a_replica_report_skipped_versions() {
+    let world = World::start(&["ams", "osl"]);
+    let (ams, osl) = (world.server("ams"), world.server("osl"));
+    world.join();
+    let since = get(&osl.http, "/orders").header("read-txclock").unwrap();
+    let mut watch = TcpStream::connect(&osl.http).unwrap();
+    watch.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
+    write!(watch, "GET /orders?watch&since={since} HTTP/1.1\r\nHost: localhost\r\n\r\n").unwrap();
+    let mut lines = BufReader::new(watch).lines().map(Result::unwrap).take(1000);
+    assert!(lines.next().unwrap().contains(" 200 "));
+    // The writer does not index what it writes outside the group, so the replica needs a full sync.
+    ended(0, &world.group("ams", &["remove", "shop", "--yes"]));
+    for state in ["1", "2"] {
+        put(&ams.http, "/orders/a", state);
+    }
+    world.join();
+    let line = lines.find(|line| line.contains("\"cut\"") || line.contains("\"key\"")).unwrap();
+    assert!(line.starts_with(r#"{"cut":"gone","detail":"Replication skipped"#), "{line}");
+    world.become_equal();
+    for query in [format!("watch&since={since}"), "pick=between".to_owned()] {
+        assert_eq!(problem(&get(&osl.http, &format!("/orders?{query}"))), is(410, "history-gone"));
+    }
+    assert_eq!(get(&ams.http, "/orders?pick=between").status, 200);
 }

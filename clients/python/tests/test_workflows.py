@@ -140,7 +140,7 @@ def flows():
         (worker := threading.Thread(target=serve, args=(server.admin_url,), daemon=True)).start()
         eventually(lambda: db.call("flows", "ready"))
         yield db
-        server.command("app", "remove", "flows")
+        server.command("app", "remove", "flows", "--yes")
         worker.join(60)
 
 

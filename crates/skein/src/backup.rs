@@ -19,7 +19,8 @@ use skein_cli::progress;
 use skein_cli::units::{CopyRate, Span, date_and_time};
 use skein_model::schedule::Keep;
 use skein_model::system_tables::{
-    APP_CODE, APP_EVENTS, APP_RUN_EXPIRY, APP_RUNS, CATALOG_KEYS, DEAD_LETTERS, OUTCOMES,
+    APP_CHANGED_VALUES, APP_CODE, APP_EVENTS, APP_RUN_EXPIRY, APP_RUNS, CATALOG_KEYS, DEAD_LETTERS,
+    IDEMPOTENCY_RECORDS, OUTCOMES,
 };
 use skein_model::{Schema, TableId, TxClock, locked};
 use std::os::unix::fs::MetadataExt;
@@ -101,7 +102,7 @@ fn key(args: &TargetArgs) -> Result<Option<Key>, BackupError> {
         let wrong = |why: &dyn std::fmt::Display| {
             BackupError::Config(format!("cannot use the key file {}: {why}", path.display()))
         };
-        Key::parse(&std::fs::read_to_string(path).map_err(|error| wrong(&error))?)
+        Key::parse(&skein_files::read_text(path).map_err(|error| wrong(&error))?)
             .ok_or_else(|| wrong(&"the file was not created by `skein backup key`"))
     };
     args.key_file.as_deref().map(read).transpose()
@@ -218,8 +219,9 @@ async fn create(
 /// Performs a dry run, reporting what the job would write.
 async fn plan(job: Job<'_>, full: bool) -> Result<Report, BackupError> {
     let cut = job.cut().await?;
-    let Plan { parent, full } = job.plan(&cut, full).await?;
-    let (since, schema) = (parent.map(|it| it.id.until), Schema::parse(&cut.schema).unwrap_or_default());
+    let Plan { chain, full } = job.plan(&cut, full).await?;
+    let (since, schema) =
+        (chain.first().map(|it| it.id.until), Schema::parse(&cut.schema).unwrap_or_default());
     let increment = since.map(|since| format!("an incremental backup since {}", moment(since)));
     let backups: Vec<String> =
         increment.into_iter().chain(full.then(|| "a full backup".to_owned())).collect();
@@ -238,10 +240,10 @@ async fn plan(job: Job<'_>, full: bool) -> Result<Report, BackupError> {
 }
 
 fn versions(backup: &Manifest) -> u64 {
-    backup.tables.iter().filter(|table| !table.id.is_reserved()).map(|table| table.digest.versions).sum()
+    backup.copies().filter(|table| !table.id.is_reserved()).map(|table| table.digest.versions).sum()
 }
 
-fn name_of(schema: &Schema, table: TableId) -> String {
+pub fn name_of(schema: &Schema, table: TableId) -> String {
     match table {
         CATALOG_KEYS => "/catalog".to_owned(),
         APP_EVENTS => "/events".to_owned(),
@@ -249,6 +251,8 @@ fn name_of(schema: &Schema, table: TableId) -> String {
         APP_RUN_EXPIRY => "/run-expiry".to_owned(),
         DEAD_LETTERS => "/dead-events".to_owned(),
         APP_CODE => "/apps".to_owned(),
+        APP_CHANGED_VALUES => "/changed-values".to_owned(),
+        IDEMPOTENCY_RECORDS => "/idempotency-records".to_owned(),
         OUTCOMES => "/tx-status".to_owned(),
         _ => schema.name_of(table).map_or_else(|| table.to_string(), str::to_owned),
     }
@@ -324,13 +328,14 @@ async fn show(args: &RepositoryArgs, id: Option<&str>) -> Result<Report, BackupE
     backup.cut.settings.users = backup.cut.settings.users.map(|_| "(not shown)".to_owned());
     let schema = Schema::parse(&backup.cut.schema).unwrap_or_default();
     let mut text = lines(std::slice::from_ref(&backup));
-    for table in &backup.tables {
-        let name = name_of(&schema, table.id);
-        let (versions, what) = (
-            output::count(table.digest.versions as usize, "version"),
-            if table.whole { "all rows" } else { "changes" },
+    let tables = backup.tables.iter().map(|table| (table, if table.whole { "all rows" } else { "changes" }));
+    for (table, what) in tables.chain(backup.history.iter().map(|history| (&history.saved, "history"))) {
+        let (name, versions) = (name_of(&schema, table.id), table.digest.versions as usize);
+        text += &format!(
+            "  {name}: {what}, {}, {}\n",
+            output::count(versions, "version"),
+            size(table.digest.bytes)
         );
-        text += &format!("  {name}: {what}, {versions}, {}\n", size(table.digest.bytes));
     }
     Ok(Report(text, json!(backup)))
 }

@@ -1,6 +1,6 @@
 //! `skein restore` and `skein rewind`.
 
-use crate::backup::{Report, cannot, find};
+use crate::backup::{Report, cannot, find, name_of};
 use crate::data_dir::{self, DataDirError, Identity, Lock};
 use crate::init;
 use crate::tickets::Ticket;
@@ -203,6 +203,23 @@ fn into_directory(repository: &RepositoryArgs, choices: Choices<'_>, dir: &Path)
             moment(saved)
         ));
     }
+    let schema = snapshot.schema().map_err(cannot("restore"))?;
+    let omitted = snapshot.omitted_tables().map_err(cannot("restore"))?;
+    let omitted: Vec<String> = omitted.into_iter().map(|table| name_of(&schema, table)).collect();
+    for table in &omitted {
+        output::err(format_args!(
+            "warning: table {table} is restored without rows, because it was purged or excluded from backups \
+             before its last changes were copied; to get its last backup, use `skein restore --table {table} \
+             --at {}`",
+            moment(snapshot.preceding_backup())
+        ));
+    }
+    if snapshot.may_have_older_keys() {
+        output::err(
+            "note: keys under /catalog changed around this timestamp; they are restored as the last backup \
+             or archive before it saw them",
+        );
+    }
     let (identity, rows) = fill(runtime, &snapshot, choices, dir)?;
     let (cell, host) = (identity.cell.to_string(), identity.host.to_string());
     let mut text = format!(
@@ -211,8 +228,7 @@ fn into_directory(repository: &RepositoryArgs, choices: Choices<'_>, dir: &Path)
         moment(snapshot.at),
         began.elapsed().as_secs_f64(),
     );
-    let mut report =
-        json!({"rows": rows, "time": snapshot.at.0, "cell": cell, "host": host, "pausedApps": apps});
+    let mut report = json!({"rows": rows, "time": snapshot.at.0, "cell": cell, "host": host, "pausedApps": apps, "omittedTables": omitted});
     let (saved, restored) = (snapshot.cut().cell_version, CellVersion::supported());
     if saved < restored {
         output::err(format_args!(
@@ -236,11 +252,8 @@ fn into_directory(repository: &RepositoryArgs, choices: Choices<'_>, dir: &Path)
         );
     }
     if choices.history {
-        let since = snapshot.history_since(None);
-        text += &format!(
-            "\nthe restored history begins at {}, and is kept for each table's retention period",
-            moment(since)
-        );
+        let since = snapshot.chain_since();
+        text += &format!("\nthe history of tables with the default retention begins at {}", moment(since));
         report["historySince"] = since.0.into();
     }
     Ok(Report(text, report))
@@ -340,13 +353,19 @@ pub async fn rehearse(repository: RepositoryArgs) -> Result<Report, CliError> {
 async fn into_cell(args: &RestoreArgs, table: &str) -> Result<Report, CliError> {
     let what = &format!("cannot restore table {table}");
     let failed = |why: String| CliError::new(Exit::Failed, what).because(why);
-    let snapshot = snapshot(&args.repository, args.at).await?;
+    let opened = async { find(&args.repository).await?.snapshot_of_table(table, args.at).await };
+    let (snapshot, id) = opened.await.map_err(cannot("restore"))?;
     let (cell, others) = (snapshot.repository.cell(), snapshot.repository.about_earlier_cells());
     if !others.is_empty() {
         output::err(format_args!("using the backups of cell {cell}{others}"));
     }
-    let (schema, id) =
-        (snapshot.schema().map_err(cannot("restore"))?, snapshot.table(table).map_err(cannot("restore"))?);
+    let schema = snapshot.schema().map_err(cannot("restore"))?;
+    if args.name.is_some() && snapshot.retained_history().map_err(cannot("restore"))?.contains_key(&id) {
+        output::err(
+            "note: a running cell cannot add versions to its past, so the new table has no earlier \
+             history; to read that, restore the whole cell into a directory",
+        );
+    }
     let mut admin = connection(&args.admin, what)?;
     // A new table is renamed into place at the end, so that it appears atomically.
     let into = args.name.as_ref().map_or(table.to_owned(), |name| format!("{name}$restoring"));

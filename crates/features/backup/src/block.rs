@@ -52,6 +52,11 @@ fn value_of(row: &ScanRow) -> &[u8] {
     row.value.as_ref().map_or(&[], |value| &value.bytes)
 }
 
+/// The size of a version before compression, in bytes, without its header.
+pub(crate) fn size_of_row(row: &ScanRow) -> usize {
+    size_of::<u16>() + size_of::<u32>() + size_of::<u64>() + row.key.len() + value_of(row).len()
+}
+
 /// Encodes everything that precedes the value.
 fn put_head(out: &mut BytesMut, row: &ScanRow, info: &VersionInfo) {
     out.put_u16_le(row.key.len() as u16);

@@ -1,7 +1,8 @@
 //! The backup source implementation for a cell. See the crate's `README.md` for the design.
 
 use crate::block;
-use crate::source::{Cut, Page, Request, Response, Settings, Source, SourceError};
+use crate::history::HistoryFilter;
+use crate::source::{Cut, Horizon, Page, Request, Response, Settings, Source, SourceError};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, join};
@@ -9,7 +10,9 @@ use skein_catalog::backups::{BackupChange, BackupSchedule};
 use skein_catalog::{CatalogError, Command, Freshness};
 use skein_cell::{Cell, ScanRequest, ScanWindow, TxOutcome, codec, step_deadline};
 use skein_cohort::RequestError;
+use skein_model::access::{AccessState, GrantTimes};
 use skein_model::apps::APP_TABLES;
+use skein_model::system_tables::IDEMPOTENCY_RECORDS;
 use skein_model::system_tables::{BACKUPS, CATALOG_KEYS, OUTCOMES, REPLICATED_TOMBSTONES};
 use skein_model::{Expect, Marker, Pick, RowOp, TableId, TxClock, Window, WriteOp};
 use skein_storage::rows::ScanRow;
@@ -112,6 +115,10 @@ impl CellSource {
                 let op = if remembers { WriteOp::Update(Marker::value()) } else { WriteOp::Delete };
                 Response::Yes(self.note(key(number), op, None).await? == Some(true))
             }
+            Request::Horizon(table) => {
+                let (oldest, purged) = self.monitor().horizon(table, step_deadline()).await?;
+                Response::Horizon(Horizon { oldest, is_purge: purged != TxClock::ZERO && purged == oldest })
+            }
             Request::Remembers(number) => Response::Yes(
                 self.read_boxed(BACKUPS, key(number), None, step_deadline()).await?.value.is_some(),
             ),
@@ -165,6 +172,9 @@ impl CellSource {
                 .into_iter()
                 .filter(|id| is_backed_up(id.owner_of_chunks().unwrap_or(*id)))
                 .chain(APP_TABLES.into_iter().filter(|_| state.apps.version != 0))
+                .chain(
+                    (state.geo.version != 0 || !state.geo.former.is_empty()).then_some(IDEMPOTENCY_RECORDS),
+                )
                 .collect::<BTreeSet<_>>()
                 .into_iter()
                 .collect(),
@@ -178,7 +188,7 @@ impl CellSource {
                 users: state
                     .access
                     .has_users()
-                    .then(|| BASE64_STANDARD.encode(codec::to_value(&state.access).bytes)),
+                    .then(|| encode_users(&state.access, &state.additions.grant_times)),
                 schedule: state.backups.schedule,
                 targets: state.backups.expected.iter().map(|target| target.address.clone()).collect(),
             },
@@ -192,12 +202,16 @@ impl CellSource {
         (key, time): (Bytes, TxClock),
         urgent: bool,
     ) -> Result<Page, RequestError> {
+        let mut history = (window.pick == Pick::Between).then(|| HistoryFilter::new(window, (&key, time)));
+        // A scan from timestamp zero returns whatever remains, even if the horizon advances.
+        let window = if history.is_some() { Window { since: TxClock::ZERO, ..window } } else { window };
         let request = ScanRequest { time, ..scan_of(table, window, key) };
         let (mut scan, mut page) = (self.scan(request, step_deadline()).await?, Page::default());
         let mut rows = scan.next(usize::MAX, CHUNK_BYTES).await?;
         let has_history = !matches!(window.pick, Pick::Latest | Pick::Copied);
+        let mut bytes_read = 0;
         while let Some(first) = rows.first() {
-            if PAGE_BYTES <= page.digest.bytes {
+            if PAGE_BYTES <= bytes_read {
                 let time = if has_history { first.time } else { TxClock::MAX };
                 page.next = Some((Bytes::copy_from_slice(&first.key), time));
                 break;
@@ -210,11 +224,18 @@ impl CellSource {
                     true => (Bytes::copy_from_slice(key), time.prev()),
                     false => ([key, &[0][..]].concat().into(), TxClock::MAX),
                 });
-                self.yield_to_writers(add_to(&mut page, rows).await?, urgent).await;
-                break;
             }
-            let (added, more) = join(add_to(&mut page, rows), scan.next(usize::MAX, CHUNK_BYTES)).await;
-            self.yield_to_writers(added?, urgent).await;
+            let bytes = rows.iter().map(block::size_of_row).sum();
+            bytes_read += bytes as u64;
+            if let Some(history) = &mut history {
+                rows.retain(|row| history.keeps(row));
+            }
+            let is_last = page.next.is_some();
+            let more =
+                async { if is_last { Ok(Vec::new()) } else { scan.next(usize::MAX, CHUNK_BYTES).await } };
+            let (added, more) = join(add_to(&mut page, rows), more).await;
+            added?;
+            self.yield_to_writers(bytes, urgent).await;
             rows = more?;
         }
         Ok(page)
@@ -269,6 +290,15 @@ impl CellSource {
     }
 }
 
+/// See [`Settings::users`].
+fn encode_users(access: &AccessState, times: &GrantTimes) -> String {
+    let users = BASE64_STANDARD.encode(codec::to_value(access).bytes);
+    if *times == GrantTimes::default() {
+        return users;
+    }
+    format!("{users}.{}", BASE64_STANDARD.encode(codec::to_value(times).bytes))
+}
+
 fn scan_of(table: TableId, window: Window, key: Bytes) -> ScanRequest {
     let window = ScanWindow { pick: window.pick, since: window.since, until: Some(window.until) };
     ScanRequest { window, keys_only: false, ..ScanRequest::keys(table, key, None) }
@@ -276,7 +306,8 @@ fn scan_of(table: TableId, window: Window, key: Bytes) -> ScanRequest {
 
 /// Compresses versions into a page. Returns their size before compression.
 async fn add_to(page: &mut Page, rows: Vec<ScanRow>) -> Result<usize, RequestError> {
-    page.last_key = rows.last().map(|row| Bytes::copy_from_slice(&row.key)).unwrap_or_default();
+    let Some(last) = rows.last() else { return Ok(0) };
+    page.last_key = Bytes::copy_from_slice(&last.key);
     let encoded =
         skein_storage::blocking(move || block::encode(rows)).await.map_err(std::io::Error::from).flatten();
     let (blocks, digest) =

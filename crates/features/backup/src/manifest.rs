@@ -10,11 +10,14 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use skein_api::format::moment;
 use skein_model::{CellVersion, TableId, TxClock};
+use std::collections::BTreeMap;
 use std::fmt;
 use std::time::UNIX_EPOCH;
 
 /// The format version of manifests and the files that they reference.
-const FORMAT: u32 = 3;
+const FORMAT: u32 = 4;
+/// The format that is written until cell version 0.10. It has no history, gaps or key changes.
+const FORMAT_0_9: u32 = 3;
 const MANIFEST_BYTES_MAX: usize = 1 << 30;
 
 skein_model::named! {
@@ -38,8 +41,8 @@ skein_model::named! {
     Coverage {
         /// Any point in time since the parent backup.
         Exact = "exact",
-        /// Rows can be restored to any point since the parent backup, but the schema changed at an
-        /// unknown time in that period.
+        /// Rows can be restored to any point since the parent backup, but shorter backups of that
+        /// period may be more precise: for example, the schema changed, or a table was purged.
         Rows = "rows",
         /// Only the backup's end timestamp.
         End = "end",
@@ -116,6 +119,22 @@ pub struct Manifest {
     /// Whether the cell has recorded that it wrote this backup. Recording fails if the disk is
     /// full.
     pub remembered: bool,
+    /// Earlier versions that the copies in `tables` lack.
+    #[serde(default)]
+    pub history: Vec<History>,
+    /// The tables that were purged or excluded from backups since the parent backup, each with the
+    /// timestamp before which this backup cannot restore it.
+    #[serde(default)]
+    pub(crate) gaps: BTreeMap<TableId, TxClock>,
+}
+
+/// The superseded versions and deletions of one table.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct History {
+    /// Together with the backup's chain, these versions describe every timestamp from this one on.
+    pub since: TxClock,
+    /// The versions.
+    pub saved: TableBackup,
 }
 
 /// The identifying number and final run count for each interrupted backup attempt. Each attempt
@@ -167,6 +186,16 @@ impl Manifest {
         self.tables.binary_search_by_key(&id, |table| table.id).ok().map(|position| &self.tables[position])
     }
 
+    /// The backup's history of a table.
+    pub(crate) fn history_of(&self, id: TableId) -> Option<&History> {
+        self.history.iter().find(|history| history.saved.id == id)
+    }
+
+    /// The copies of all tables and of their history.
+    pub fn copies(&self) -> impl Iterator<Item = &TableBackup> {
+        self.tables.iter().chain(self.history.iter().map(|history| &history.saved))
+    }
+
     /// Decodes the contents of the manifest file named `file`.
     pub fn decode(file: &str, bytes: Bytes, key: Option<&Key>) -> Result<Manifest, BackupError> {
         decode(file, bytes, key)
@@ -181,8 +210,9 @@ pub(crate) fn encode(
     file: &str,
     key: Option<&Key>,
 ) -> std::io::Result<Vec<u8>> {
+    let format = if required < CellVersion::V0_10 { FORMAT_0_9 } else { FORMAT };
     let header = format!(
-        "skein-backup {FORMAT} {required} {} {}",
+        "skein-backup {format} {required} {} {}",
         CellVersion::supported().release(),
         fingerprint(key)
     );
@@ -229,7 +259,7 @@ fn check_header(file: &str, line: &str, key: Option<&Key>) -> Result<(), BackupE
         ["skein-backup", _, required, writer, ..] if required.parse().is_ok_and(|it| supported < it) => {
             (format!("Skein {writer}"), format!("Skein {required} or later"))
         }
-        ["skein-backup", format, _, _, used] if format.parse() == Ok(FORMAT) => {
+        ["skein-backup", format, _, _, used] if matches!(format.parse(), Ok(FORMAT_0_9 | FORMAT)) => {
             return check_key(file, used, key);
         }
         ["skein-backup", _, _, writer, ..] => (format!("Skein {writer}"), "that release".to_owned()),

@@ -161,6 +161,8 @@ mod tests {
                 runs: vec![1],
                 attempts: Attempts::default(),
                 remembered: true,
+                history: vec![],
+                gaps: Default::default(),
             })
             .await
             .unwrap();

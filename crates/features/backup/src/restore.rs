@@ -4,7 +4,7 @@
 //! contains the restored rows, so the rows bypass the log. The restore writes checkpoints to the
 //! data directory, so that it can resume after an interruption.
 
-use crate::block::Digest;
+use crate::block::{Digest, size_of_row};
 use crate::{BackupError, Progress, Snapshot};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use bytes::Bytes;
@@ -46,7 +46,8 @@ pub type RestoreError = Box<dyn std::error::Error + Send + Sync>;
 pub struct RestoreOptions {
     /// The number of cohorts, which must be a power of two.
     pub cohorts: usize,
-    /// Whether to restore superseded versions as well.
+    /// Whether to restore the superseded versions of all tables, instead of only those that an
+    /// explicit retention covers.
     pub history: bool,
     /// Whether to restore the users, with their permissions and tokens.
     pub users: bool,
@@ -73,8 +74,8 @@ struct Checkpoint {
 
 impl Checkpoint {
     fn task(options: &CellOptions, snapshot: &Snapshot, shape: RestoreOptions) -> String {
-        let history = shape.history.then(|| snapshot.history_since(None));
-        let content = (snapshot.tables(), &snapshot.settings.users);
+        let history = shape.history.then(|| snapshot.chain_since());
+        let content = (snapshot.tables(), &snapshot.settings.users, snapshot.retained_history().ok());
         let content = xxhash_rust::xxh3::xxh3_64(&codec::to_value(&content).bytes);
         format!("{} {} {} {history:?} {content} {shape:?}", options.store, snapshot.cut().cell, snapshot.at)
     }
@@ -129,15 +130,16 @@ async fn fill(
     progress(checkpoint.rows);
     // The storage engine loads one keyspace at a time, so the newest row versions are loaded in a
     // first pass and their history in a second pass.
-    let tables = snapshot.tables();
-    let needs_tombstones = |table| shape.history || snapshot.cut().is_replicated(table);
+    let (tables, start) = (snapshot.tables(), checkpoint.start);
+    let horizons = horizons(snapshot, shape.history, start)?;
+    let has_history = |table| horizons.of(table) < start;
+    let needs_tombstones = |table| has_history(table) || snapshot.cut().is_replicated(table);
     let heads = tables
         .iter()
         .map(|table| (*table, if needs_tombstones(*table) { Pass::Heads } else { Pass::Rows(snapshot.at) }));
-    let past = tables.iter().filter(|_| shape.history).map(|table| (*table, Pass::Past));
+    let past = tables.iter().filter(|it| has_history(**it)).map(|it| (*it, Pass::Past(horizons.of(*it))));
     let passes: Vec<_> = [(OUTCOMES, Pass::Outcomes)].into_iter().chain(heads).chain(past).collect();
     let engines = checkpoint.groups.iter().map(|group| drives.open(*group)).collect::<Result<Vec<_>, _>>()?;
-    let start = checkpoint.start;
     let begin = || {
         engines
             .iter()
@@ -147,7 +149,9 @@ async fn fill(
     let finish = |stores: Vec<Refill>| blocking(move || stores.into_iter().try_for_each(Refill::finish));
     let (mut stores, mut durable) = (begin()?, checkpoint.bytes);
     while let Some(&(table, pass)) = passes.get(checkpoint.pass) {
-        let mut reader = snapshot.read(table, KeyRange { start: checkpoint.key.clone(), end: None });
+        let rest = KeyRange { start: checkpoint.key.clone(), end: None };
+        let mut reader =
+            if has_history(table) { snapshot.read_history(table, rest) } else { snapshot.read(table, rest) };
         let mut next = reader.next_versions().await?;
         while let Some(versions) = next {
             // Checkpoints are taken only at row boundaries.
@@ -167,9 +171,7 @@ async fn fill(
                 checkpoint.rows += rows;
                 progress(rows);
             }
-            let size =
-                |row: &ScanRow| row.key.len() + row.value.as_ref().map_or(0, |value| value.bytes.len());
-            checkpoint.bytes += versions.iter().map(|(row, _)| size(row)).sum::<usize>();
+            checkpoint.bytes += versions.iter().map(|(row, _)| size_of_row(row)).sum::<usize>();
             let add = move || {
                 let added = versions
                     .iter()
@@ -305,8 +307,8 @@ enum Pass {
     Rows(TxClock),
     /// The newest version of each row, even if it is a deletion.
     Heads,
-    /// The superseded versions.
-    Past,
+    /// The versions that were superseded after this timestamp.
+    Past(TxClock),
 }
 
 impl Pass {
@@ -326,7 +328,9 @@ impl Pass {
             (Pass::Outcomes, None) => store.add_outcome(row),
             (Pass::Rows(at), None) if row.is_live_at(at) => store.add_head(table, row),
             (Pass::Heads, None) => store.add_head(table, row),
-            (Pass::Past, Some(successor)) => store.add_past(table, row, successor),
+            (Pass::Past(horizon), Some(successor)) if horizon < successor => {
+                store.add_past(table, row, successor)
+            }
             _ => Ok(()),
         }
     }
@@ -334,15 +338,21 @@ impl Pass {
 
 /// The oldest readable timestamps of a restored cell.
 fn horizons(snapshot: &Snapshot, history: bool, start: TxClock) -> Result<Horizons, BackupError> {
-    if !history {
-        return Ok(Horizons { default: start, ..Horizons::default() });
+    let (mut default, mut tables) = (start, snapshot.retained_history()?);
+    if history {
+        let (schema, restored) = (snapshot.schema()?, snapshot.tables());
+        // Set per-table horizons only for tables in the schema, because retention would never
+        // advance the horizon of any other table.
+        let since = |id| if restored.contains(&id) { snapshot.history_since(id) } else { start };
+        tables = schema.tables().map(|(_, table)| (table.id, since(table.id))).collect();
+        let gaps = snapshot.chain.iter().flat_map(|backup| &backup.gaps);
+        let unnamed = gaps.filter(|(id, _)| !id.is_reserved() && !schema.has(**id) && restored.contains(id));
+        default = unnamed.map(|(_, end)| *end).fold(snapshot.chain_since(), TxClock::max);
     }
-    let restored = snapshot.tables();
-    let since = |id| if restored.contains(&id) { snapshot.history_since(Some(id)) } else { start };
-    // Set per-table horizons only for tables in the schema, because retention would never advance
-    // the horizon of any other table.
-    let tables = snapshot.schema()?.tables().map(|(_, table)| (table.id, since(table.id))).collect();
-    Ok(Horizons { default: snapshot.history_since(None), tables, ..Horizons::default() })
+    let chunks =
+        snapshot.tables().into_iter().filter_map(|id| Some((id, *tables.get(&id.owner_of_chunks()?)?)));
+    let tables = chunks.chain(tables.iter().map(|(id, since)| (*id, *since))).collect();
+    Ok(Horizons { default, tables, ..Horizons::default() })
 }
 
 /// Bootstraps the cell and populates its catalog. Returns the stores in cohort order.
@@ -362,11 +372,18 @@ async fn found(
         .await?;
     let restored = Restored { from: cut.cell.clone(), at: snapshot.at, start };
     let settings = snapshot.settings.clone();
-    let access = match settings.users.filter(|_| shape.users) {
+    let mut users = settings.users.iter().filter(|_| shape.users).flat_map(|users| users.split('.'));
+    let access = match users.next() {
         Some(users) => codec::decode("list of users", &BASE64_STANDARD.decode(users)?)?,
         None => AccessState::with_authors(&cut.authors),
     };
     let mut changes = vec![BackupChange::Restored(restored, Arc::new(access))];
+    if let Some(times) = users.next() {
+        changes.push(BackupChange::GrantTimes(codec::decode(
+            "times of grants",
+            &BASE64_STANDARD.decode(times)?,
+        )?));
+    }
     if shape.schedule {
         let inherit = |address| ExpectedTarget { address, host: None, since: start, is_inherited: true };
         changes.push(BackupChange::Schedule(settings.schedule));

@@ -6,6 +6,7 @@
 //! concurrently, both still write valid backups.
 
 use crate::cell_source::{CellSource, PIN_LASTS_MAX};
+use crate::history::retained_tables;
 use crate::source::{Cut, Page, Request, Source};
 use crate::watchdog::{BackupStatus, LEASE, Reports};
 use crate::{BackupError, Depth, Job, Manifest, Repository, Target};
@@ -16,9 +17,9 @@ use skein_cell::{Cell, JobReport, JobResult, Next, codec, step_deadline};
 use skein_cohort::RequestError;
 use skein_model::system_tables::BACKUPS;
 use skein_model::timers::scaled;
-use skein_model::{Backoff, TxClock, WriteOp, locked};
+use skein_model::{Backoff, Retain, Schema, TxClock, WriteOp, locked};
 use std::collections::VecDeque;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::sync::SetOnce;
@@ -36,8 +37,6 @@ const RETRY_MAX: Duration = Duration::from_secs(600);
 const REMEMBERED: usize = 64;
 /// The interval at which a peer looks for recorded damage, and tests whether the target responds.
 const INSPECT_EVERY: Duration = Duration::from_secs(10);
-/// The catalog's keys can only be read in full, so large sets of keys are archived less often.
-const KEY_BYTES_PER_SECOND: u64 = 64 << 10;
 /// How long a stopping server waits for its last writes to be archived.
 const FINAL_ARCHIVE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often archiving checks whether there is a backup to continue from.
@@ -96,10 +95,20 @@ impl skein_cell::Job for BackUp {
         };
         let patience = Duration::from_secs(120);
         let job = Job { source: cell, target, random: &random, patience, progress: &|_| () };
-        let (status, newest, is_check_due) = Default::default();
+        let (status, newest, is_check_due, history_wanted_at) = Default::default();
         let (repository, reports) = (target.of(&name), &self.reports);
-        let scheduler =
-            Scheduler { cell, report, job, repository, expected, reports, status, newest, is_check_due };
+        let scheduler = Scheduler {
+            cell,
+            report,
+            job,
+            repository,
+            expected,
+            reports,
+            status,
+            newest,
+            is_check_due,
+            history_wanted_at,
+        };
         match scheduler.renew_lease(true).await {
             Ok(true) => {
                 tracing::info!(to = target.address(), "this peer is now running the cell's backups");
@@ -131,6 +140,9 @@ struct Scheduler<'a> {
     reports: &'a Reports,
     /// Whether the target's damage records have changed since the last check.
     is_check_due: AtomicBool,
+    /// The timestamp of the latest cut that retains history which earlier backups may lack. Archive
+    /// parts do not copy it, so a backup is due.
+    history_wanted_at: AtomicU64,
     status: Mutex<BackupStatus>,
     /// The backup that archiving continues from. `None` until a backup has confirmed that the
     /// target is healthy.
@@ -162,8 +174,6 @@ enum NextBackup {
 struct ArchiveState {
     /// The numbers of the recent parts.
     remembered: VecDeque<u64>,
-    /// When the catalog's keys were last read.
-    keys_read: Option<Instant>,
     /// Whether the server is stopping.
     is_last: bool,
 }
@@ -315,20 +325,16 @@ impl Scheduler<'_> {
 
     async fn archive_once(&self, newest: &ChainEnd, state: &mut ArchiveState) -> Result<(), BackupError> {
         let job = Job { patience: ARCHIVE_EVERY, ..self.job };
-        let is_recent = |keys: &&Page| {
-            let pause = Duration::from_secs(keys.digest.bytes / KEY_BYTES_PER_SECOND);
-            !state.is_last && state.keys_read.is_some_and(|at| at.elapsed() < pause)
-        };
-        let (keys, keys_read) = match newest.keys.as_ref().filter(is_recent) {
-            Some(keys) => (keys.clone(), state.keys_read),
-            None => (job.catalog_keys().await?, Some(Instant::now())),
-        };
-        let changed =
-            Some(&keys).filter(|keys| newest.keys.as_ref().is_none_or(|it| it.digest != keys.digest));
+        let keys = job.catalog_keys().await?;
         let cut = job.cut().await?;
+        if retains_more(&newest.manifest.cut, &cut) {
+            self.history_wanted_at.store(cut.time.0, Ordering::Relaxed);
+        }
         let is_idle = IDLE_EVERY < self.age(newest.manifest.id.until.0);
         let always = state.is_last || is_idle || self.is_backup_due(cut.time);
-        if let Some(manifest) = job.archive(&newest.manifest, &cut, changed, always).await? {
+        if let Some(manifest) =
+            job.archive(&newest.manifest, &cut, &keys, newest.keys.as_ref(), always).await?
+        {
             counter!("skein_backup_bytes_total").increment(manifest.stored_bytes());
             state.remembered.push_back(manifest.id.number);
             // Leave `newest` unset if verification has cleared it in the meantime because the chain
@@ -337,7 +343,6 @@ impl Scheduler<'_> {
                 *newest = ChainEnd { manifest, keys: Some(keys) };
             }
         }
-        state.keys_read = keys_read;
         if !locked(&self.status).needs_full {
             locked(&self.status).restorable = Some(cut.time.0);
         }
@@ -352,7 +357,9 @@ impl Scheduler<'_> {
     fn is_backup_due(&self, at: TxClock) -> bool {
         let every = u64::from(self.schedule().every_seconds.get()) * 1_000_000;
         let status = locked(&self.status);
-        status.needs_full || status.backed_up.is_none_or(|last| last + every <= at.0)
+        let wanted = self.history_wanted_at.load(Ordering::Relaxed);
+        status.needs_full
+            || status.backed_up.is_none_or(|last| last + every <= at.0 || last < wanted && wanted <= at.0)
     }
 
     async fn back_up(&self) {
@@ -462,6 +469,17 @@ impl Scheduler<'_> {
         }
         verified.faults.into_values().next().map_or(Ok(()), Err)
     }
+}
+
+/// Whether the history of an existing table has begun to belong in backups between two cuts.
+fn retains_more(old: &Cut, new: &Cut) -> bool {
+    if !new.has_format_4() || old.has_format_4() && old.schema_version == new.schema_version {
+        return false;
+    }
+    let [before, after] = [old, new].map(|cut| Schema::parse(&cut.schema).unwrap_or_default());
+    retained_tables(&after).any(|(table, _)| {
+        old.tables.contains(&table) && (!old.has_format_4() || before.retain(table) == Retain::default())
+    })
 }
 
 /// Counts a failed step and returns its error message.

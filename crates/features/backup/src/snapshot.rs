@@ -1,25 +1,15 @@
 //! Point-in-time reads from backups: merges a full backup and its chain of increments into the rows
 //! at one timestamp.
 
-use crate::block::{self, Digest};
-use crate::frame::Framing;
-use crate::manifest::{Attempts, Segment};
+use crate::history::{complete_since, is_longer, retained_tables};
+use crate::reader::{TableBackupReader, TableReader};
 use crate::source::{Cut, Settings};
-use crate::target::patiently;
 use crate::{BackupError, BackupId, Coverage, Manifest, Repository, TableBackup, Timeline};
-use bytes::Bytes;
 use skein_model::apps::APP_TABLES;
 use skein_model::system_tables::CATALOG_KEYS;
+use skein_model::system_tables::IDEMPOTENCY_RECORDS;
 use skein_model::{KeyRange, Schema, TableId, TxClock};
-use skein_storage::rows::ScanRow;
-use std::cmp::Reverse;
-use std::collections::VecDeque;
-use std::time::Duration;
-
-/// The total read-ahead budget for all backups in a chain, in bytes.
-const FETCHED_BYTES: usize = 8 << 20;
-/// How long a reader waits for a target that does not respond.
-const PATIENCE: Duration = Duration::from_secs(120);
+use std::collections::BTreeMap;
 
 /// A cell's state at one point in time.
 pub struct Snapshot {
@@ -45,8 +35,7 @@ impl Repository {
     /// are present.
     pub async fn snapshot(&self, at: Option<TxClock>) -> Result<Snapshot, BackupError> {
         let timeline = self.timeline().await?;
-        let newest = timeline.all().last().map_or(TxClock::ZERO, |id| id.until);
-        let at = at.unwrap_or(newest);
+        let at = at.or(timeline.all().last().map(|id| id.until)).unwrap_or_default();
         let covering = timeline.covering(at).map_err(|error| {
             let intact = Timeline::of(timeline.all().clone());
             let mut chain = intact.covering(at).into_iter().flat_map(|id| intact.chain(id));
@@ -55,8 +44,39 @@ impl Repository {
                 None => BackupError::NoSuchMoment(format!("{error}{}", self.about_earlier_cells())),
             }
         })?;
-        let chain = self.sound_chain(&timeline, covering).await?;
-        let (readable, other_release) = self.readable(&timeline).await?;
+        self.open(&timeline, covering, at).await
+    }
+
+    /// Like [`Repository::snapshot`], but for one table, whose name or ID is given. It also
+    /// succeeds at a timestamp at which the backups lack the history of other tables.
+    pub async fn snapshot_of_table(
+        &self,
+        name: &str,
+        at: Option<TxClock>,
+    ) -> Result<(Snapshot, TableId), BackupError> {
+        let (error, at) = match (self.snapshot(at).await, at) {
+            (Err(error @ BackupError::NoSuchMoment(_)), Some(at)) => (error, at),
+            (snapshot, _) => return snapshot.and_then(|it| it.table(name).map(|table| (it, table))),
+        };
+        let timeline = self.timeline().await?;
+        for id in
+            timeline.all().iter().filter(|id| id.since <= at && at < id.until && timeline.is_complete(id))
+        {
+            let snapshot = self.open(&timeline, *id, at).await?;
+            if let Ok(table) = snapshot.table(name)
+                && snapshot.chain[0].table(table).is_some_and(|saved| !saved.whole)
+                && table.chunks().and_then(|it| snapshot.chain[0].table(it)).is_none_or(|saved| !saved.whole)
+            {
+                return Ok((snapshot, table));
+            }
+        }
+        Err(error)
+    }
+
+    async fn open(&self, timeline: &Timeline, id: BackupId, at: TxClock) -> Result<Snapshot, BackupError> {
+        let newest = timeline.all().last().map_or(TxClock::ZERO, |id| id.until);
+        let chain = self.sound_chain(timeline, id).await?;
+        let (readable, other_release) = self.readable(timeline).await?;
         let (saved, settings) = self.newest_settings(&readable, &chain[0]).await?;
         let settings_outdated_since = (saved < newest).then_some(saved);
         Ok(Snapshot {
@@ -95,8 +115,9 @@ impl Snapshot {
     /// The tables in ascending order, including app and chunk tables.
     pub fn tables(&self) -> Vec<TableId> {
         let exists = |table: &&TableBackup| {
-            (!table.id.is_reserved() || APP_TABLES.contains(&table.id))
+            (!table.id.is_reserved() || APP_TABLES.contains(&table.id) || table.id == IDEMPOTENCY_RECORDS)
                 && table.dropped.is_none_or(|dropped| self.at < dropped)
+                && !self.is_in_gap(table.id)
         };
         let mut tables: Vec<_> = self.chain[0].tables.iter().filter(exists).map(|table| table.id).collect();
         let has_owner = |id: &TableId| id.owner_of_chunks().is_some_and(|owner| tables.contains(&owner));
@@ -104,6 +125,34 @@ impl Snapshot {
         tables.extend(chunks);
         tables.sort();
         tables
+    }
+
+    fn is_in_gap(&self, table: TableId) -> bool {
+        self.chain[0].gaps.get(&table).is_some_and(|end| self.at < *end)
+    }
+
+    /// The tables that the snapshot lacks, because they were purged or excluded from backups before
+    /// their latest changes had been copied.
+    pub fn omitted_tables(&self) -> Result<Vec<TableId>, BackupError> {
+        let (schema, parent) = (self.schema()?, self.chain.get(1));
+        let existed = |table: TableId| {
+            schema.has(table) || parent.and_then(|it| it.table(table)).is_some_and(|it| it.dropped.is_none())
+        };
+        let tables = self.chain[0].gaps.keys().copied();
+        Ok(tables.filter(|table| !table.is_reserved() && self.is_in_gap(*table) && existed(*table)).collect())
+    }
+
+    /// The timestamp of the last backup before the one that covers the snapshot's timestamp.
+    pub fn preceding_backup(&self) -> TxClock {
+        self.chain[0].id.since
+    }
+
+    /// Whether a key under `/catalog` changed between the two backups around the snapshot's
+    /// timestamp, so that it may be restored with a value from before that timestamp.
+    pub fn may_have_older_keys(&self) -> bool {
+        let mut digests = self.chain.iter().map(|it| it.table(CATALOG_KEYS).map(|saved| saved.digest));
+        let next = digests.next().flatten();
+        self.at < self.chain[0].id.until && next.is_some() && next != digests.flatten().next()
     }
 
     /// The schemas of the backups before and after the snapshot's timestamp.
@@ -118,16 +167,20 @@ impl Snapshot {
     }
 
     /// The schema of the last backup at or before the snapshot's timestamp, plus the tables that
-    /// the next backup adds.
+    /// the next backup adds and the retention periods that it lengthens.
     pub fn schema(&self) -> Result<Schema, BackupError> {
         let [mut schema, after] = self.schemas()?;
         let mut settings = after.settings();
         for (name, table) in after.tables() {
+            let mut settings = settings.remove(name).unwrap_or_default();
             if !schema.has(table.id) {
-                let settings =
-                    settings.remove(name).into_iter().flatten().map(|(field, value)| (field, Some(value)));
+                let settings = settings.into_iter().map(|(field, value)| (field, Some(value)));
                 // If the name is taken, the table's rows remain accessible by table ID.
                 schema = schema.with_table(name, table.id, &settings.collect()).unwrap_or(schema);
+            } else if is_longer(table.retain, schema.retain(table.id)) {
+                let retain = [("retain".to_owned(), settings.remove("retain"))].into();
+                let name = schema.name_of(table.id).unwrap_or_default();
+                schema = schema.with_settings(name, &retain).unwrap_or(schema);
             }
         }
         Ok(schema)
@@ -142,6 +195,11 @@ impl Snapshot {
         let at = skein_api::format::moment(self.at);
         Err(BackupError::NoSuchMoment(match tables[..] {
             [table] => return Ok(table),
+            [] if named.iter().flatten().any(|table| self.is_in_gap(*table)) => format!(
+                "the table {name} was purged or excluded from backups before its state at {at} was copied; \
+                 nearest restore point: {}",
+                skein_api::format::moment(self.preceding_backup())
+            ),
             [] => format!("the backups have no table {name} at {at}; choose another timestamp with --at"),
             _ => format!(
                 "around {at}, the name {name} was reassigned from {} to {}; specify the table by its ID",
@@ -151,236 +209,58 @@ impl Snapshot {
         }))
     }
 
-    /// The timestamp from which the chain holds a table's complete history. Pass `None` for a table
-    /// whose history is continuous across every backup in the chain.
-    pub fn history_since(&self, table: Option<TableId>) -> TxClock {
-        let begins = |backup: &Manifest| match backup.id.coverage {
-            Coverage::End => Some(backup.id.until),
-            _ => backup.table(table?).is_none_or(|saved| saved.whole).then_some(backup.id.since),
-        };
-        self.chain.iter().find_map(begins).unwrap_or(self.at)
+    /// The timestamp from which the chain holds the complete history of all tables that it has
+    /// covered throughout.
+    pub fn chain_since(&self) -> TxClock {
+        self.chain.iter().find(|it| it.id.coverage == Coverage::End).map_or(self.at, |it| it.id.until)
+    }
+
+    /// The timestamp from which [`Snapshot::read_history`] returns every version of a table.
+    pub fn history_since(&self, table: TableId) -> TxClock {
+        complete_since(&self.chain, table).min(self.at)
+    }
+
+    /// The tables with an explicit retention, each with the start of its retained history.
+    pub fn retained_history(&self) -> Result<BTreeMap<TableId, TxClock>, BackupError> {
+        let (schema, tables) = (self.schema()?, self.tables());
+        let since = |table| self.history_since(table).max(schema.retain(table).oldest_readable(self.at));
+        let schemas = self.schemas()?;
+        let retained = schemas.iter().flat_map(retained_tables).map(|(table, _)| table);
+        Ok(retained.filter(|it| tables.contains(it) && schema.has(*it)).map(|it| (it, since(it))).collect())
     }
 
     /// Reads a key range from a table, from [`CATALOG_KEYS`], or from the transaction outcomes.
     pub fn read(&self, table: TableId, range: KeyRange) -> TableReader {
-        // Catalog keys have no history, so they are read from the last backup that has them, at or
-        // before the snapshot's timestamp.
-        let is_of_use = |backup: &&Manifest| {
-            table != CATALOG_KEYS || backup.table(table).is_some() && backup.id.until <= self.at
-        };
+        self.reader(table, range, false)
+    }
+
+    /// Like [`Snapshot::read`], but also reads the versions that precede the full backup.
+    pub fn read_history(&self, table: TableId, range: KeyRange) -> TableReader {
+        self.reader(table, range, true)
+    }
+
+    fn reader(&self, table: TableId, range: KeyRange, with_history: bool) -> TableReader {
         let mut layers = Vec::new();
-        for backup in self.chain.iter().filter(is_of_use) {
+        for backup in &self.chain {
+            let mut add = |saved: &TableBackup| {
+                layers.push(TableBackupReader::new(&self.repository, backup, saved, &range.start));
+            };
+            // A copy of the history may lack versions that were visible before it starts.
+            let is_wanted = if table == CATALOG_KEYS { self.at < backup.id.until } else { with_history };
+            if let Some(history) = backup.history_of(table).filter(|it| is_wanted && it.since <= self.at) {
+                add(&history.saved);
+            }
+            // A copy of the catalog's keys describes only the timestamp of its backup, and an
+            // archive part has none if they are unchanged.
+            if table == CATALOG_KEYS && (backup.table(table).is_none() || self.at < backup.id.until) {
+                continue;
+            }
             let Some(saved) = backup.table(table) else { break };
-            layers.push((
-                TableBackupReader::new(&self.repository, backup, saved, &range.start),
-                VecDeque::new(),
-            ));
+            add(saved);
             if saved.whole {
                 break;
             }
         }
-        TableReader { layers, at: self.at, range, last: None }
+        TableReader::new(layers, self.at, range)
     }
-}
-
-/// The rows of a table at one timestamp, in key order.
-pub struct TableReader {
-    /// For each backup with data remaining: its reader, and its next versions up to the snapshot's
-    /// timestamp.
-    layers: Vec<(TableBackupReader, VecDeque<ScanRow>)>,
-    at: TxClock,
-    range: KeyRange,
-    /// The key and timestamp of the last merged version.
-    last: Option<(Bytes, TxClock)>,
-}
-
-impl TableReader {
-    /// Returns the next batch of live rows, or `None` at the end.
-    pub async fn next(&mut self) -> Result<Option<Vec<ScanRow>>, BackupError> {
-        while let Some(versions) = self.next_versions().await? {
-            let newest = versions
-                .into_iter()
-                .filter(|(row, successor)| successor.is_none() && row.is_live_at(self.at));
-            let rows: Vec<ScanRow> = newest.map(|(row, _)| row).collect();
-            if !rows.is_empty() {
-                return Ok(Some(rows));
-            }
-        }
-        Ok(None)
-    }
-
-    /// The next versions up to the snapshot's timestamp, including deletions, newest first within
-    /// each row. Each is paired with the timestamp of its successor, if any. `None` at the end.
-    pub async fn next_versions(&mut self) -> Result<Option<Vec<(ScanRow, Option<TxClock>)>>, BackupError> {
-        fn place(version: &ScanRow) -> (&Bytes, Reverse<TxClock>) {
-            (&version.key, Reverse(version.time))
-        }
-        loop {
-            if self.range.end.as_ref().zip(self.last.as_ref()).is_some_and(|(end, (last, _))| end <= last) {
-                return Ok(None);
-            }
-            let (layers, ahead) = (self.layers.len(), FETCHED_BYTES / self.layers.len().max(1));
-            for (reader, versions) in &mut self.layers {
-                while versions.is_empty()
-                    && let Some(mut block) = reader.next(ahead).await?
-                {
-                    if 1 < layers {
-                        reader.release_large_value(&mut block, ahead);
-                    }
-                    block.retain(|version| version.time <= self.at);
-                    *versions = block.into();
-                }
-            }
-            self.layers.retain(|(_, versions)| !versions.is_empty());
-            // Find the last version that all layers have reached. Versions can only be merged up to
-            // that point.
-            let known = self.layers.iter().filter_map(|(_, versions)| versions.back()).map(place).min();
-            let Some((key, time)) = known.map(|(key, time)| (key.clone(), time)) else { return Ok(None) };
-            let mut rows = Vec::new();
-            for (_, versions) in &mut self.layers {
-                rows.extend(versions.drain(..versions.partition_point(|it| place(it) <= (&key, time))));
-            }
-            // If there are several copies of a version, the one with the latest TTL extension wins.
-            let end = |row: &ScanRow| Reverse(row.info.ends(row.time));
-            rows.sort_by(|a, b| place(a).cmp(&place(b)).then_with(|| end(a).cmp(&end(b))));
-            let mut found = Vec::with_capacity(rows.len());
-            for mut row in rows {
-                let before = self.last.replace((row.key.clone(), row.time));
-                let successor = before.filter(|(key, _)| *key == row.key).map(|(_, time)| time);
-                if successor != Some(row.time) && self.range.contains(&row.key) {
-                    // Only the last version of a block can have been released. All its copies have
-                    // the same value.
-                    if place(&row) == (&key, time)
-                        && let Some((reader, _)) = self.layers.iter().find(|(it, _)| it.has_released(&row))
-                    {
-                        reader.reload(&mut row).await?;
-                    }
-                    found.push((row, successor));
-                }
-            }
-            if !found.is_empty() {
-                return Ok(Some(found));
-            }
-        }
-    }
-}
-
-/// Reads one table's data from one backup, block by block.
-pub(crate) struct TableBackupReader {
-    repository: Repository,
-    id: BackupId,
-    attempts: Attempts,
-    /// The frames that are not decoded yet.
-    segments: VecDeque<Segment>,
-    /// The prefetched start of the first segment.
-    fetched: Bytes,
-    /// The run file and byte range of the last block.
-    last_frame: (usize, std::ops::Range<u64>),
-    /// The key and timestamp of the version in that block whose value was released.
-    released: Option<(Bytes, TxClock)>,
-    digest: Digest,
-    /// The expected final digest, or `None` if segments were skipped.
-    expected: Option<Digest>,
-}
-
-impl TableBackupReader {
-    pub(crate) fn new(
-        repository: &Repository,
-        backup: &Manifest,
-        saved: &TableBackup,
-        start: &[u8],
-    ) -> TableBackupReader {
-        let segments: VecDeque<Segment> =
-            saved.segments.iter().filter(|it| start <= &it.last_key[..]).cloned().collect();
-        let expected = (segments.len() == saved.segments.len()).then_some(saved.digest);
-        TableBackupReader {
-            repository: repository.clone(),
-            id: backup.id,
-            attempts: backup.attempts.clone(),
-            segments,
-            fetched: Bytes::new(),
-            last_frame: (0, 0..0),
-            released: None,
-            digest: Digest::default(),
-            expected,
-        }
-    }
-
-    /// Frees the last value of the block that was just read, if it is large and exceeds
-    /// `bytes_max`. Otherwise, a merge could hold one such value for each backup in a chain.
-    fn release_large_value(&mut self, block: &mut [ScanRow], bytes_max: usize) {
-        let Some(ScanRow { key, time, value: Some(value), .. }) = block.last_mut() else { return };
-        if value.bytes.len() <= bytes_max.max(256 << 10) {
-            return;
-        }
-        (self.released, value.bytes) = (Some((Bytes::copy_from_slice(key), *time)), Bytes::new());
-        // The versions of a block share one allocation.
-        for row in block {
-            row.key = Bytes::copy_from_slice(&row.key);
-            row.value.iter_mut().for_each(|value| value.bytes = Bytes::copy_from_slice(&value.bytes));
-        }
-    }
-
-    fn has_released(&self, row: &ScanRow) -> bool {
-        self.released.as_ref().is_some_and(|(key, time)| *key == row.key && *time == row.time)
-    }
-
-    /// Reads the value that was released.
-    async fn reload(&self, row: &mut ScanRow) -> Result<(), BackupError> {
-        let (run, range) = &self.last_frame;
-        let framing = self.repository.run(self.attempts.number_of(*run, self.id.number), *run);
-        let frame = patiently(PATIENCE, || self.repository.get_range(&framing.file, range.clone())).await?;
-        let last = decode_frame(&framing, range.start, frame)?.pop().filter(|it| it.key == row.key);
-        row.value =
-            last.ok_or_else(|| BackupError::damaged(&framing.file, "it changed while it was read"))?.value;
-        Ok(())
-    }
-
-    /// Returns the versions in the next block, reading ahead by up to `ahead` bytes.
-    pub(crate) async fn next(&mut self, ahead: usize) -> Result<Option<Vec<ScanRow>>, BackupError> {
-        let Some(Segment { run, bytes: left, .. }) = self.segments.front_mut() else {
-            return match self.expected.is_none_or(|expected| expected == self.digest) {
-                true => Ok(None),
-                false => Err(BackupError::damaged(
-                    &self.repository.manifest_file(self.id),
-                    "its rows do not match the recorded digest",
-                )),
-            };
-        };
-        let framing = self.repository.run(self.attempts.number_of(*run, self.id.number), *run);
-        while self.fetched.len() < Framing::length(&self.fetched) {
-            let wanted = left.start
-                ..left.end.min(left.start.saturating_add((Framing::length(&self.fetched) + ahead) as u64));
-            let more =
-                patiently(PATIENCE, || self.repository.get_range(&framing.file, wanted.clone())).await?;
-            if more.len() <= self.fetched.len() {
-                return Err(BackupError::damaged(
-                    &framing.file,
-                    format!("the frame at byte {} is truncated", left.start),
-                ));
-            }
-            self.fetched = more;
-        }
-        let (offset, frame) = (left.start, self.fetched.split_to(Framing::length(&self.fetched)));
-        left.start += frame.len() as u64;
-        (self.last_frame, self.released) = ((*run, offset..left.start), None);
-        if ahead < frame.len() {
-            // The bytes that were read ahead must not keep the frame in memory.
-            self.fetched = Bytes::copy_from_slice(&self.fetched);
-        }
-        if left.is_empty() {
-            self.segments.pop_front();
-        }
-        let rows = decode_frame(&framing, offset, frame)?;
-        self.digest += Digest::of(&rows);
-        // Yield, so that backup verification does not starve the server's other tasks.
-        tokio::task::yield_now().await;
-        Ok(Some(rows))
-    }
-}
-
-fn decode_frame(framing: &Framing, offset: u64, frame: Bytes) -> Result<Vec<ScanRow>, BackupError> {
-    let malformed =
-        || BackupError::damaged(&framing.file, format!("the block at byte {offset} is malformed"));
-    block::decode(&framing.open(offset, frame)?).ok_or_else(malformed)
 }

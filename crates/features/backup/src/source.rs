@@ -1,7 +1,7 @@
 //! The interface through which a backup job reads the cell. A server calls its cell directly, and
 //! `skein backup` sends the same requests to the admin port.
 
-use crate::block::Digest;
+use crate::block::{self, Digest};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use serde::de::DeserializeOwned;
@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 use skein_catalog::backups::BackupSchedule;
 use skein_model::large::SavedChunk;
 use skein_model::{CellVersion, TableId, TxClock, Window, binary};
+use skein_storage::rows::ScanRow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -27,7 +28,9 @@ pub enum Request {
     Rows {
         /// The table to read.
         table: TableId,
-        /// The versions to select.
+        /// The versions to select. [`Pick::Between`](skein_model::Pick::Between) selects history:
+        /// the remaining versions that are visible at `since` or later, possibly without those that
+        /// are live at `until`. It requires cell version 0.10.
         window: Window,
         /// The start key, and an upper bound on that key's version timestamps.
         from: (Bytes, TxClock),
@@ -48,6 +51,8 @@ pub enum Request {
     Remember(u64, bool),
     /// Asks whether this cell wrote the backup with this number.
     Remembers(u64),
+    /// Asks how far back a table's history goes. Requires cell version 0.10.
+    Horizon(TableId),
 }
 
 /// The response to a [`Request`].
@@ -57,8 +62,19 @@ pub enum Response {
     Cut(Cut),
     /// The response to [`Request::Rows`].
     Rows(Page),
-    /// The response to any other request: whether it succeeded, or the result of the query.
+    /// Whether a request succeeded, or the response to [`Request::Remembers`].
     Yes(bool),
+    /// The response to [`Request::Horizon`].
+    Horizon(Horizon),
+}
+
+/// The start of a table's history.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Horizon {
+    /// The oldest readable timestamp.
+    pub oldest: TxClock,
+    /// Whether the table was purged at that timestamp.
+    pub is_purge: bool,
 }
 
 /// A cell's metadata at one timestamp.
@@ -94,6 +110,11 @@ pub struct Cut {
 }
 
 impl Cut {
+    /// Whether the backup may contain history, gaps and changes to the catalog's keys.
+    pub(crate) fn has_format_4(&self) -> bool {
+        CellVersion::V0_10 <= self.cell_version
+    }
+
     /// Whether a table is in a replication group. Even a full backup then includes its tombstones,
     /// so that a restored cell does not fetch deleted rows from a cell that lags.
     pub(crate) fn is_replicated(&self, table: TableId) -> bool {
@@ -105,8 +126,8 @@ impl Cut {
 /// restored.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Settings {
-    /// The access list and token hashes in the catalog's encoding, as base64. `None` if the cell
-    /// has no users.
+    /// The access list and token hashes in the catalog's encoding, as base64. From cell version
+    /// 0.10 on, a full stop and the times of the grants may follow. `None` without users.
     pub users: Option<String>,
     /// The backup schedule.
     pub schedule: BackupSchedule,
@@ -125,6 +146,21 @@ pub struct Page {
     pub last_key: Bytes,
     /// Where the next page begins; `None` at the end.
     pub next: Option<(Bytes, TxClock)>,
+}
+
+impl Page {
+    /// The only page of some versions, which are in scan order.
+    pub(crate) fn of(rows: &[ScanRow]) -> Result<Page, SourceError> {
+        let (blocks, digest) = block::encode(rows)
+            .map_err(|error| SourceError::Unavailable(format!("cannot compress rows: {error}")))?;
+        let last_key = rows.last().map(|row| Bytes::copy_from_slice(&row.key)).unwrap_or_default();
+        Ok(Page { blocks, digest, last_key, next: None })
+    }
+
+    pub(crate) fn rows(&self) -> Result<Vec<ScanRow>, SourceError> {
+        let blocks: Option<Vec<_>> = self.blocks.iter().map(|it| block::decode(it)).collect();
+        Ok(blocks.ok_or_else(|| SourceError::Refused("the server's response is malformed".into()))?.concat())
+    }
 }
 
 /// The desired contents of a key range, used when restoring into a running cell.

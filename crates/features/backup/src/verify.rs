@@ -2,7 +2,7 @@
 
 use crate::block::Digest;
 use crate::manifest::TableBackup;
-use crate::snapshot::TableBackupReader;
+use crate::reader::TableBackupReader;
 use crate::{BackupError, BackupId, Kind, Manifest, Progress, Repository, Snapshot, Timeline};
 use skein_api::format::moment;
 use skein_model::KeyRange;
@@ -140,7 +140,7 @@ impl Repository {
     }
 
     async fn read_all(&self, manifest: &Manifest, progress: Progress<'_>) -> Result<(), BackupError> {
-        for saved in &manifest.tables {
+        for saved in manifest.copies() {
             let mut reader = TableBackupReader::new(self, manifest, saved, &[]);
             while let Some(versions) = reader.next(2 << 20).await? {
                 progress(versions.len() as u64);

@@ -1,16 +1,17 @@
 //! Tests backup and restore under fault injection. Any peer may start a backup at any time, and may
-//! crash partway through. At the end, each point-in-time restore is recorded as a scan, so that the
-//! checkers compare it with the clients' history.
+//! crash partway through. At the end, each point-in-time restore and its history are recorded as
+//! scans, so that the checkers compare them with the clients' history.
 
+use super::plan::Fault;
 use super::shared::Shared;
 use super::system::Peer;
 use super::tables::SHELF;
 use super::workload::{Client, TABLE};
-use skein_backup::{BackupError, Coverage, Depth, Job, Snapshot};
+use skein_backup::{BackupError, Coverage, Depth, Job, Kind, Snapshot};
 use skein_check::{Asked, CallResult, When};
 use skein_model::schedule::Keep;
 use skein_model::system_tables::OUTCOMES;
-use skein_model::{KeyRange, Slice, TableId, TxClock, TxId, locked};
+use skein_model::{CellVersion, KeyRange, Slice, TableId, TxClock, TxId, locked};
 use skein_storage::rows::ScanRow;
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -44,7 +45,7 @@ impl<P: Peer> Client<P> {
             let keys = job.catalog_keys().await?;
             let cut = job.cut().await?;
             match job.resume(&cut.cell).await?.filter(|_| 4 < choice) {
-                Some(newest) => job.archive(&newest, &cut, Some(&keys), true).await.map(drop)?,
+                Some(newest) => job.archive(&newest, &cut, &keys, None, true).await.map(drop)?,
                 None => job.back_up(&cut, &keys, false).await.map(drop)?,
             }
             target.of(&cut.cell).prune(Keep::default(), TxClock(self.shared.invoked()), false).await.map(drop)
@@ -63,21 +64,61 @@ pub async fn check_backups(shared: &Shared) -> Result<(), BackupError> {
     let Ok(repository) = shared.backups.find("").await else { return Ok(()) };
     let verified = repository.verify(Depth::Read, &|_| ()).await?;
     verified.faults.into_values().try_for_each(Err)?;
+    let shortens_history = shared.plan.faults.iter().any(|it| matches!(it, Fault::Schema | Fault::FullDisk));
     for id in verified.sound.all() {
+        if id.kind != Kind::Full
+            && id.coverage == Coverage::End
+            && !shortens_history
+            && CellVersion::V0_10 <= repository.manifest(*id).await?.cut.cell_version
+        {
+            shared.break_with(format!("the backup {id} has a gap, although no history has expired"));
+        }
         let middle = (id.coverage != Coverage::End).then(|| TxClock(id.since.0.midpoint(id.until.0)));
         for until in middle.into_iter().chain([id.until]) {
             let snapshot = repository.snapshot(Some(until)).await?;
-            let call =
-                shared.begin(RESTORER, Asked::Scan { table: TABLE, slice: Slice::ALL, at: When::At(until) });
-            let rows = restored(&snapshot, TABLE).await?.into_iter();
-            let rows = rows.filter_map(|row| Some((row.key, row.time, row.value?.bytes))).collect();
-            shared.end(RESTORER, call, CallResult::Scanned { until, rows, complete: true });
+            record(shared, TABLE, until, restored(&snapshot, TABLE).await?);
             if snapshot.tables().contains(&SHELF) {
-                let rows = restored(&snapshot, SHELF).await?.into_iter().map(|row| (row.key, row.time));
-                shared.tables.borrow_mut().seen.push((until, rows.collect()));
+                record(shared, SHELF, until, restored(&snapshot, SHELF).await?);
             }
+            if snapshot.omitted_tables()?.iter().any(|table| *table != SHELF) {
+                shared.break_with(format!("a restore to {until} omits a table that was never purged"));
+            }
+            record_history(shared, &snapshot).await?;
             check_outcomes(shared, &snapshot).await?;
             shared.count("restores");
+        }
+    }
+    Ok(())
+}
+
+/// Records a table's rows at a timestamp for the checkers.
+fn record(shared: &Shared, table: TableId, until: TxClock, rows: Vec<ScanRow>) {
+    if table == SHELF {
+        let rows = rows.into_iter().map(|row| (row.key, row.time));
+        return shared.tables.borrow_mut().seen.push((until, rows.collect()));
+    }
+    let call = shared.begin(RESTORER, Asked::Scan { table, slice: Slice::ALL, at: When::At(until) });
+    let rows = rows.into_iter().filter_map(|row| Some((row.key, row.time, row.value?.bytes))).collect();
+    shared.end(RESTORER, call, CallResult::Scanned { until, rows, complete: true });
+}
+
+/// Records the rows at the start and in the middle of the history that a restore provides.
+async fn record_history(shared: &Shared, snapshot: &Snapshot) -> Result<(), BackupError> {
+    for table in snapshot.tables().into_iter().filter(|table| [TABLE, SHELF].contains(table)) {
+        let (mut reader, mut versions) = (snapshot.read_history(table, KeyRange::ALL), Vec::new());
+        while let Some(more) = reader.next_versions().await? {
+            versions.extend(more);
+        }
+        let Some(oldest) = versions.iter().map(|(row, _)| row.time).min() else { continue };
+        let since = snapshot.history_since(table).max(oldest);
+        for at in [since, TxClock(since.0.midpoint(snapshot.at.0))] {
+            let visible = versions.iter().filter(|(row, successor)| {
+                row.time <= at && successor.is_none_or(|it| at < it) && row.is_live_at(at)
+            });
+            record(shared, table, at, visible.map(|(row, _)| row.clone()).collect());
+        }
+        if since < snapshot.chain_since() {
+            shared.count("histories from before a full backup");
         }
     }
     Ok(())

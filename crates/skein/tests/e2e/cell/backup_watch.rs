@@ -20,7 +20,7 @@ use std::path::{Path, PathBuf};
 
 const MIB: usize = 1 << 20;
 
-fn await_archive(peer: &Peer) {
+pub fn await_archive(peer: &Peer) {
     let time = written(&peer.put("/table/2?key=last", "1"));
     within(|| (Some(time) <= status(peer)["restorable"].as_u64()).then_some(()));
 }

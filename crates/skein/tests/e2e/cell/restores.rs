@@ -56,7 +56,7 @@ fn a_repeated_write_is_done_once_whether_it_came_before_or_after_the_restored_mo
             } else if n % 2 == 0 {
                 assert!(times[39] < written(&batch(&new, n)), "{n}");
             } else {
-                assert_eq!([tx_status(&new, &id).status, batch(&new, n).status], [409; 2], "{n}");
+                assert_eq!([tx_status(&new, &id).status, batch(&new, n).status], [410, 409], "{n}");
             }
         }
         assert!(write(&new, "PUT", "/table/0x2?key=other", "1", "1").text().contains("reused"));

@@ -1,0 +1,245 @@
+//! Chooses the versions that a backup copies from each table, and determines which timestamps the
+//! result can restore.
+
+use super::runs::{Checkpoint, Runs};
+use super::{Job, odd_answer};
+use crate::history::{complete_since, retained_tables};
+use crate::manifest::History;
+use crate::source::{Cut, Horizon, Page, Request, Response, SourceError};
+use crate::target::patiently;
+use crate::{BackupError, BackupId, Coverage, Kind, Manifest, TableBackup};
+use skein_model::planted::{self, Bug};
+use skein_model::system_tables::{CATALOG_KEYS, OUTCOMES};
+use skein_model::{Pick, Retain, Schema, TableId, TxClock, Window};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The keys under `/catalog` that a backup stores.
+pub(super) enum CatalogKeys {
+    All(Page),
+    /// The changes since the parent backup.
+    Changes(Page),
+}
+
+/// The copies of a backup's tables.
+#[derive(Default)]
+struct Tables {
+    saved: Vec<TableBackup>,
+    /// See [`Manifest::gaps`].
+    gaps: BTreeMap<TableId, TxClock>,
+    /// The number of copies that have only the newest version of each row.
+    snapshots: usize,
+    /// Whether the changes of a table that no longer exists are missing.
+    has_lost_table: bool,
+}
+
+impl Job<'_> {
+    /// Writes the remaining run files of a backup. `chain` has its ancestors, newest first; an
+    /// archive part needs only its parent. The catalog's `keys` are written first, so a resumed
+    /// backup finds them in its checkpoint.
+    pub(super) async fn copy(
+        &self,
+        from: Checkpoint,
+        chain: &[Manifest],
+        keys: Option<CatalogKeys>,
+    ) -> Result<Manifest, BackupError> {
+        let (cut, kind, number, parent) = (&from.cut.clone(), from.kind, from.number, chain.first());
+        let (until, since) = (cut.time, parent.map_or(cut.time, |parent| parent.id.until));
+        let schema = Schema::parse(&cut.schema)
+            .map_err(|why| SourceError::Refused(format!("cannot parse the cell's schema: {why}")))?;
+        let mut runs = Runs::resume(*self, from);
+        let latest = Window { pick: Pick::Latest, since: TxClock::ZERO, until };
+        let keys = match keys {
+            Some(CatalogKeys::All(page)) => Some(runs.add_page(CATALOG_KEYS, latest, page)),
+            Some(CatalogKeys::Changes(page)) => {
+                Some(runs.add_page(CATALOG_KEYS, Window { since, ..latest }, page))
+            }
+            None => runs.first_copy(CATALOG_KEYS),
+        };
+        let Tables { saved: mut tables, gaps, snapshots, has_lost_table } =
+            runs.add_tables(cut, &schema, parent).await?;
+        let is_full =
+            parent.is_none() || kind == Kind::Increment && snapshots != 0 && snapshots == tables.len();
+        let parent = parent.filter(|_| !is_full);
+        let mut coverage = match parent {
+            Some(_) if snapshots != 0 || has_lost_table => Coverage::End,
+            Some(parent) if parent.cut.schema_version == cut.schema_version && gaps.is_empty() => {
+                Coverage::Exact
+            }
+            Some(_) => Coverage::Rows,
+            None => Coverage::End,
+        };
+        tables.extend(keys);
+        // Transaction outcomes never change, so it is harmless if some were garbage-collected
+        // before they could be backed up.
+        let continues = parent.is_some_and(|parent| parent.table(OUTCOMES).is_some());
+        tables.push(runs.add(OUTCOMES, if continues { Window { since, ..latest } } else { latest }).await?);
+        tables.sort_by_key(|table| table.id);
+
+        let mut history = Vec::new();
+        if let Some(parent) = parent.filter(|_| kind == Kind::Increment && coverage != Coverage::End) {
+            // The backup supersedes the archive parts, which alone know when the keys changed.
+            let changes = || runs.repository.archived_key_changes(parent, until);
+            match patiently(self.patience, changes).await? {
+                Some(page) if page.blocks.is_empty() => {}
+                Some(page) if cut.has_format_4() => {
+                    let saved = runs.add_page(CATALOG_KEYS, Window { since, ..latest }, page);
+                    history.push(History { since, saved });
+                }
+                _ => coverage = Coverage::Rows,
+            }
+        }
+        let (kind, since) = if is_full { (Kind::Full, until) } else { (kind, since) };
+        let mut backup = Manifest {
+            id: BackupId { until, kind, since, coverage, number },
+            cut: cut.clone(),
+            tables,
+            runs: Vec::new(),
+            attempts: runs.state.attempts.clone(),
+            remembered: false,
+            history,
+            gaps,
+        };
+        // History can take long to copy, so it is left out of archive parts.
+        if kind != Kind::Archive && cut.has_format_4() {
+            for (table, retain) in Vec::from_iter(retained_tables(&schema)) {
+                let history = runs.add_history(&backup, chain, table, retain).await?;
+                backup.history.extend(history);
+            }
+        }
+        runs.close_from(1).await?;
+        if let Some(parent) = parent {
+            // Check that the parent backup still exists, because the target may have been emptied
+            // or replaced.
+            let file = runs.repository.manifest_file(parent.id);
+            patiently(self.patience, || runs.repository.size(&file)).await?;
+        }
+        // An incremental copy has every deletion. A whole copy also lacks the tombstones that were
+        // discarded while it was being made.
+        backup.cut.discarded_until = match backup.tables.iter().any(|it| it.whole && cut.is_replicated(it.id))
+        {
+            true => self.cut().await?.discarded_until.max(cut.discarded_until).min(until),
+            false => TxClock::ZERO,
+        };
+        Ok(Manifest { runs: runs.state.sizes, ..backup })
+    }
+
+    async fn horizon(&self, table: TableId) -> Result<Horizon, BackupError> {
+        match self.ask(Request::Horizon(table)).await? {
+            Response::Horizon(horizon) => Ok(horizon),
+            _ => Err(odd_answer()),
+        }
+    }
+}
+
+impl Runs<'_> {
+    /// Copies the changes to each table since `parent`, or else its newest versions.
+    async fn add_tables(
+        &mut self,
+        cut: &Cut,
+        schema: &Schema,
+        parent: Option<&Manifest>,
+    ) -> Result<Tables, BackupError> {
+        let (until, since) = (cut.time, parent.map_or(cut.time, |parent| parent.id.until));
+        let (mut tables, mut ids) = (Tables::default(), BTreeSet::from_iter(cut.tables.iter().copied()));
+        // The cut does not list a table that has lost its name and all its rows in the meantime.
+        for old in parent.iter().flat_map(|parent| &parent.tables).filter(|old| old.dropped.is_none()) {
+            let is_chunks = old.id.owner_of_chunks().is_some();
+            if ids.contains(&old.id) || old.id.is_reserved() && !is_chunks {
+                continue;
+            }
+            match (cut.has_format_4(), schema.is_backed_up(old.id)) {
+                (true, true) => _ = ids.insert(old.id),
+                (true, false) => _ = tables.gaps.insert(old.id, until),
+                (false, _) => tables.has_lost_table |= !is_chunks,
+            }
+        }
+        for table in ids {
+            let owner = table.owner_of_chunks();
+            // A dropped table's chunks are omitted along with its rows.
+            if owner.is_some_and(|owner| tables.saved.iter().all(|it| it.id != owner)) {
+                continue;
+            }
+            let pick = match parent.map(|parent| parent.table(table).filter(|old| old.dropped.is_none())) {
+                Some(Some(_)) if planted::is(Bug::ForgottenDeletion) => Some(Pick::Latest),
+                Some(Some(_)) => Some(Pick::Incremental),
+                // This pick would omit older tombstones that are retained for other cells.
+                Some(None) if !parent.is_some_and(|it| it.cut.is_replicated(table)) => Some(Pick::Through),
+                _ => None,
+            };
+            let gone = Err(SourceError::Gone.into());
+            let mut saved = match pick {
+                Some(pick) => self.add_changes(table, Window { pick, since, until }).await,
+                None => gone.clone(),
+            };
+            if saved == gone && pick.is_some() && cut.has_format_4() && !cut.is_replicated(table) {
+                // The user has chosen to destroy what preceded a purge, so no restore needs it.
+                let Horizon { oldest, is_purge } = self.job.horizon(owner.unwrap_or(table)).await?;
+                if is_purge && since < oldest && oldest <= until {
+                    tables.gaps.insert(table, oldest);
+                    saved =
+                        self.add_changes(table, Window { pick: Pick::Through, since: oldest, until }).await;
+                }
+            }
+            if saved == gone {
+                // The required history is no longer retained, so an incremental copy could miss
+                // deletions. Copy the whole table instead.
+                let pick = if cut.is_replicated(table) { Pick::Copied } else { Pick::Latest };
+                saved = self.add(table, Window { pick, since: TxClock::ZERO, until }).await;
+                tables.snapshots += usize::from(saved.is_ok());
+            }
+            match saved {
+                Err(BackupError::Source(SourceError::Dropped(dropped))) => {
+                    tables.has_lost_table |= since < dropped;
+                }
+                Ok(saved) if owner.is_none() && !cut.tables.contains(&table) => {
+                    tables.saved.push(TableBackup { dropped: saved.dropped.or(Some(until)), ..saved });
+                }
+                saved => tables.saved.push(saved?),
+            }
+        }
+        Ok(tables)
+    }
+
+    /// Like [`Runs::add`], but copies a dropped table up to just before the drop, because that is a
+    /// likely recovery point.
+    async fn add_changes(&mut self, table: TableId, window: Window) -> Result<TableBackup, BackupError> {
+        match self.add(table, window).await {
+            Err(BackupError::Source(SourceError::Dropped(dropped))) if window.since < dropped => {
+                let saved = self.add(table, Window { until: dropped.prev(), ..window }).await?;
+                Ok(TableBackup { dropped: Some(dropped), ..saved })
+            }
+            saved => saved,
+        }
+    }
+
+    /// Copies the history of a table and of its large values, if the cell retains more of it than
+    /// `backup` and its `ancestors` have.
+    async fn add_history(
+        &mut self,
+        backup: &Manifest,
+        ancestors: &[Manifest],
+        table: TableId,
+        retain: Retain,
+    ) -> Result<Vec<History>, BackupError> {
+        let until = backup.id.until;
+        let window = Window { pick: Pick::Between, since: retain.oldest_readable(until), until };
+        let known = complete_since([backup].into_iter().chain(ancestors), table);
+        if backup.table(table).is_none_or(|it| it.dropped.is_some())
+            || known <= window.since
+            || known <= self.job.horizon(table).await?.oldest
+        {
+            return Ok(Vec::new());
+        }
+        let mut copies = Vec::new();
+        for id in [table].into_iter().chain(table.chunks()).filter(|id| backup.table(*id).is_some()) {
+            match self.add(id, window).await {
+                // All of the history has expired, or has been purged.
+                Err(BackupError::Source(SourceError::Gone)) => return Ok(Vec::new()),
+                saved => copies.push(saved?),
+            }
+        }
+        // The horizon may have advanced during the copy.
+        let since = window.since.max(self.job.horizon(table).await?.oldest);
+        Ok(copies.into_iter().filter(|_| since < known).map(|saved| History { since, saved }).collect())
+    }
+}

@@ -66,15 +66,23 @@ def test_invalid_requests_change_nothing(cluster, space):
     assert space.ok("Put", key=bytes(8000)).header.revision == 3
 
 
-def test_a_large_lease_is_revoked_in_steps_but_a_large_deletion_is_rejected(space):
+@pytest.mark.parametrize(("method", "fields"), [("LeaseRevoke", {"ID": 1}), ("DeleteRange", ALL)])
+def test_a_large_deletion_has_one_revision(space: Space, method: str, fields: dict) -> None:
     space.ok("LeaseGrant", ID=1, TTL=3600)
     space.fill(5100, lease=1)
-    assert "at most 10000 rows" in space.attempt("DeleteRange", **ALL)[1]
+    ops = [{"request_delete_range": ALL}, {"request_range": ALL}]
+    assert "at most 10000 rows" in space.attempt("Txn", success=ops)[1]
     page = space.ok("Range", **ALL, limit=100)
     rest = space.ok("Range", key=page.kvs[-1].key + b"\0", range_end=b"\0", limit=100)
     assert (page.count, rest.count) == (5100, 5000)
-    assert space.ok("LeaseRevoke", ID=1).header.revision == page.header.revision + 2
-    assert space.count() == 0
+    with closing(WatchStream(space)) as stream:
+        for keys in ALL, {"key": b"005000", "range_end": b"005050", "prev_kv": True}:
+            stream.call(create_request=keys)
+        revision = space.ok(method, **fields).header.revision
+        assert (revision, space.count()) == (page.header.revision + 1, 0)
+        stream.catch_up(revision)
+        assert [event.kv.mod_revision for event in stream.events[0]] == [revision] * 5100
+        assert [event.prev_kv.lease for event in stream.events[1]] == [1] * 50
 
 
 def test_writes_that_time_out_or_read_too_much_do_not_block_the_writer(start_cluster):
@@ -134,7 +142,6 @@ def test_a_full_disk_neither_ends_a_lease_nor_restarts_it(start_cluster, tmp_pat
             space.ok("LeaseGrant", ID=lease, TTL=1000)
         run("fallocate", "-l", "200M", tmp_path / "ballast")
         eventually(lambda: "space exceeded" in str(space.attempt("Put", key=b"a", lease=1)))
-        assert "space exceeded" in space.attempt("LeaseRevoke", ID=1)[1]
         assert "space exceeded" in space.attempt("LeaseGrant", ID=3, TTL=1000)[1]
         assert [space.ok("LeaseKeepAlive", ID=lease).TTL for lease in (1, 3)] == [1000, 0]
         eventually(lambda: space.ok("LeaseTimeToLive", ID=2).TTL < 998)

@@ -196,6 +196,7 @@ impl Port {
         mut parts: Parts,
         body: RequestBody,
     ) -> Result<HttpResponse> {
+        client.await_access_list().await;
         if let Method::Authenticate = method {
             return exchange_token(client, encoding, parts, body).boxed().await;
         }
@@ -294,6 +295,11 @@ impl Session {
             let (request, deadline) = (Arc::new(request), self.caller.view().deadline());
             let mut response = loop {
                 let requester = access::authorise(&self.caller, table, &request).await?;
+                for (revision, floor) in access::past_reads(&self.caller, table, &request)? {
+                    if self.space.ended_by(revision, floor).boxed().await? {
+                        return Err(Error::COMPACTED);
+                    }
+                }
                 match self.space.call(request.clone(), requester, budget, deadline).await {
                     Err(error) if error == Error::STALE_ACCESS && Instant::now() < deadline => {
                         self.port.etcd.cell.refresh(deadline).await?

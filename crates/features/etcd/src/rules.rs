@@ -9,3 +9,4 @@ pub mod messages;
 pub(crate) mod range;
 pub(crate) mod requests;
 pub(crate) mod rows;
+pub(crate) mod sweep;

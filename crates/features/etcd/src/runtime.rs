@@ -11,6 +11,7 @@ mod writer;
 use crate::rules::error::{Error, Result, code};
 use crate::rules::requests::Requester;
 use crate::rules::rows::{Layout, SpaceName};
+use crate::rules::sweep::StepRoom;
 use futures_util::FutureExt as _;
 use prost::Message as _;
 use skein_admin::{TableError, TableSpec, Tables};
@@ -27,13 +28,21 @@ const PERIOD: Duration = Duration::from_millis(500);
 /// The etcd runtime of a peer.
 pub struct Etcd {
     pub(crate) cell: Cell,
+    step_room: StepRoom,
     spaces: Mutex<Vec<Space>>,
 }
 
 impl Etcd {
     /// Starts the runtime, which creates the tables of the `wanted` spaces if they do not exist.
     pub fn start(cell: &Cell, wanted: Vec<SpaceName>) -> Arc<Etcd> {
-        let etcd = Arc::new(Etcd { cell: cell.clone(), spaces: Mutex::default() });
+        Etcd::start_with_sweep_steps(cell, wanted, StepRoom::KEYS)
+    }
+
+    /// Like [`Etcd::start`], but deletes at most `keys` keys per commit, so that tests can
+    /// interrupt a small deletion.
+    pub fn start_with_sweep_steps(cell: &Cell, wanted: Vec<SpaceName>, keys: usize) -> Arc<Etcd> {
+        let etcd =
+            Arc::new(Etcd { cell: cell.clone(), step_room: StepRoom::new(keys), spaces: Mutex::default() });
         let weak = Arc::downgrade(&etcd);
         cell.start_job(RunWriters { etcd: weak.clone(), schema_version: None });
         cell.start_job(TrimLogs(weak.clone()));
@@ -61,7 +70,8 @@ impl Etcd {
     fn open(&self, layout: Layout) -> Space {
         let mut spaces = locked(&self.spaces);
         let known = spaces.iter().find(|space| space.layout() == layout).cloned();
-        known.unwrap_or_else(|| spaces.push_mut(Space::new(self.cell.clone(), layout)).clone())
+        known
+            .unwrap_or_else(|| spaces.push_mut(Space::new(self.cell.clone(), layout, self.step_room)).clone())
     }
 }
 

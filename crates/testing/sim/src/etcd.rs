@@ -3,7 +3,7 @@
 //!
 //! Clients record every response. At the end, a watch reads the complete log, and `checker`
 //! compares the responses with it. For every third seed, some clients use a second, competing
-//! writer.
+//! writer. For every second seed, each commit deletes only one key.
 
 mod checker;
 
@@ -75,7 +75,9 @@ impl System for CellWithEtcd {
     fn crashed(&self, _: &Machine) {}
 
     fn start_clients(&self, shared: &Rc<Shared>, peer: &Rc<WholePeer>, index: usize) {
-        let (cell, etcd) = (peer.cell.clone(), Etcd::start(&peer.cell, Vec::new()));
+        let step_keys = if shared.plan.seed.is_multiple_of(2) { 1 } else { usize::MAX };
+        let (cell, etcd) =
+            (peer.cell.clone(), Etcd::start_with_sweep_steps(&peer.cell, Vec::new(), step_keys));
         let site = Site { shared: shared.clone(), progress: self.0.clone(), cell, etcd };
         let starts = shared.machines.borrow()[index].starts;
         for role in 0..4 {
@@ -198,7 +200,8 @@ impl Site {
         futures_util::future::join_all(calls).await.into_iter().try_for_each(|result| result.map(drop))
     }
 
-    /// Attaches a key to a new lease, renews the lease a few times, and then lets it expire.
+    /// Attaches up to three keys to a new lease, renews the lease a few times, and then lets it
+    /// expire.
     async fn hold_lease(&self, space: &Space, rng: &mut Rng) -> Result<(), Error> {
         let id = (rng.draw() >> 1) as i64;
         let mut request = Request::Grant(LeaseGrantRequest { id, ttl: LEASE_SECONDS as i64 });
@@ -208,8 +211,8 @@ impl Site {
                 break;
             }
             self.progress.borrow_mut().history.leases.insert(id, until);
-            if round == 0 {
-                self.call(space, Request::Put(put(format!("lease/{id}").into(), id, rng))).await?;
+            if round < 3 {
+                self.call(space, Request::Put(put(format!("lease/{id}/{round}").into(), id, rng))).await?;
             }
             request = Request::KeepAlive(LeaseId { id });
             pause(rng.between(300, 1500)).await;

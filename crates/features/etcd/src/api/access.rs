@@ -2,14 +2,16 @@
 //! keys as etcd clients see them.
 
 use crate::rules::error::{Error, Result, code};
-use crate::rules::messages::Request;
+use crate::rules::messages::{RangeRequest, Request};
 use crate::rules::range::{Keys, successor};
 use crate::rules::requests::{Op, Requester};
 use http::header::{AUTHORIZATION, HeaderMap, HeaderValue};
 use skein_model::access::{Action, Principal, TableRef};
-use skein_model::{KeyRange, TableId};
+use skein_model::{KeyRange, TableId, TxClock};
 use skein_server::http::problem::{Kind, Problem};
 use skein_server::{Caller, Client, View};
+use std::borrow::Cow;
+use std::collections::BTreeMap;
 
 impl From<Box<Problem>> for Error {
     fn from(problem: Box<Problem>) -> Error {
@@ -74,8 +76,8 @@ impl<'a> Permissions<'a> {
 
     /// Like [`Permissions::may_read`], but `get` is not sufficient for a single key.
     pub(super) fn may_watch(&self, keys: Keys<'_>) -> bool {
-        let after = keys.is_single().then(|| successor(keys.key));
-        let end = after.as_deref().or((!keys.is_unbounded()).then_some(keys.end));
+        let end = end_of(keys);
+        let end = end.as_deref();
         let may =
             self.user.allows(&Action::Read { table: TableRef::Table(self.table), start: keys.key, end });
         if may {
@@ -84,9 +86,51 @@ impl<'a> Permissions<'a> {
         may
     }
 
+    /// The time from which the user may watch the keys or, with `may_get`, read them.
+    pub(super) fn floor(&self, keys: Keys<'_>, may_get: bool) -> Result<TxClock> {
+        let (table, end) = (TableRef::Table(self.table), end_of(keys));
+        Ok(self.view.floor(&match may_get && keys.is_single() {
+            true => Action::Get(table, keys.key),
+            false => Action::Read { table, start: keys.key, end: end.as_deref() },
+        })?)
+    }
+
     pub(super) fn knows_space(&self) -> bool {
         self.user.knows(TableRef::Table(self.table))
     }
+}
+
+/// The first key after the keys, if any.
+fn end_of(keys: Keys<'_>) -> Option<Cow<'_, [u8]>> {
+    match keys.is_single() {
+        true => Some(successor(keys.key).into()),
+        false => (!keys.is_unbounded()).then_some(keys.end.into()),
+    }
+}
+
+/// The explicit revisions that an authorised request reads, each with the time from which the user
+/// may read its keys.
+pub(super) fn past_reads(
+    caller: &Caller,
+    table: TableId,
+    request: &Request,
+) -> Result<BTreeMap<i64, TxClock>> {
+    let (mut reads, mut result) = (BTreeMap::<i64, TxClock>::new(), Ok(()));
+    let mut note = |range: &RangeRequest| -> Result<()> {
+        let floor = Permissions::of(caller, table)?.floor(Keys::new(&range.key, &range.range_end), true)?;
+        let latest = reads.entry(range.revision).or_default();
+        *latest = floor.max(*latest);
+        Ok(())
+    };
+    if let Some(op) = request.op() {
+        op.any(&mut |op| {
+            if let Op::Range(range @ RangeRequest { revision: 1.., .. }) = op {
+                result = note(range);
+            }
+            result.is_err()
+        });
+    }
+    result.map(|()| reads)
 }
 
 /// Checks everything that a request may touch, in both branches and at any depth. The writer checks

@@ -177,7 +177,15 @@ impl Watching {
                 return Ok(());
             }
         }
-        self.stream.request(request, self.session.caller.view().deadline()).await
+        let deadline = self.session.caller.view().deadline();
+        if let Some(create) = request.create_request.as_ref().filter(|it| 0 < it.start_revision) {
+            // An event also shows the previous value of its key.
+            let floor = self.session.recheck()?.floor(create.keys(), false)?;
+            if self.session.space.ended_by(create.start_revision.max(2) - 1, floor).await? {
+                return self.stream.request_compacted(create.clone(), deadline).await;
+            }
+        }
+        self.stream.request(request, deadline).await
     }
 
     /// Fails if the stream must end. This runs after events are read, and before they are sent.

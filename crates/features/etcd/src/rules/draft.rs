@@ -1,7 +1,11 @@
 //! Group commit: a draft collects the revisions of several requests for one transaction.
 
+use super::error::Result;
 use super::messages::KeyValue;
-use super::rows::{Head, KeyRecord, Layout, Lease, LogEvent, LogRecord, encode};
+use super::rows::{
+    Head, KeyRecord, Layout, Lease, LogEvent, LogRecord, decode_with_sweep, encode, encode_with_sweep,
+};
+use super::sweep::Sweep;
 use bytes::Bytes;
 use skein_model::planted::{self, Bug};
 use skein_model::{Expect, RowOp, TxClock, Value, WriteOp};
@@ -57,12 +61,8 @@ impl Size {
     pub(crate) fn with(self, change: &Change) -> Size {
         let (lease, bytes) = change.new.as_ref().map_or((0, 0), |kv| (kv.lease, kv.value.len()));
         let rows = 1 + usize::from(lease != 0) + usize::from(change.previous.lease != 0);
-        self.with_key(&change.key, rows, bytes)
-    }
-
-    pub(crate) fn with_key(self, key: &[u8], rows: usize, value_bytes: usize) -> Size {
         // The log row repeats the key.
-        Size { rows: self.rows + rows, bytes: self.bytes + (rows + 1) * key.len() + value_bytes }
+        Size { rows: self.rows + rows, bytes: self.bytes + (rows + 1) * change.key.len() + bytes }
     }
 
     pub(crate) fn exceeds(self, max: Size) -> bool {
@@ -93,6 +93,12 @@ impl Draft {
         self.head == self.base && self.leases.is_empty()
     }
 
+    /// Whether the draft puts a key or grants a lease, which a full disk rejects.
+    pub(crate) fn adds_data(&self) -> bool {
+        self.changes.iter().any(|change| change.new.is_some())
+            || self.leases.values().flatten().any(|lease| lease.ttl != 0)
+    }
+
     /// Adds the changes of one request, which all have the next revision.
     pub(crate) fn add(&mut self, changes: Vec<Change>) {
         self.head.revision += i64::from(!changes.is_empty());
@@ -110,9 +116,9 @@ impl Draft {
             RowOp::new(table, key, value.map_or(WriteOp::Delete, WriteOp::Update))
         };
         let mut ops = Vec::with_capacity(2 + self.size.rows);
-        ops.push(head_op(layout, &self.head, Some(head_version)));
+        ops.push(head_op(layout, &self.head, None, Some(head_version)));
         if !self.changes.is_empty() {
-            ops.push(log_op(layout, &self.log_record()));
+            ops.push(log_op(layout, &self.log_record(), None));
         }
         let mut stored_leases = BTreeMap::new();
         for change in &self.changes {
@@ -166,16 +172,16 @@ impl Draft {
 }
 
 /// Writes the head if it has this version or, with `None`, if it does not exist.
-pub(crate) fn head_op(layout: Layout, head: &Head, version: Option<TxClock>) -> RowOp {
-    let mut op = RowOp::new(layout.log, layout.head_row(), WriteOp::Update(encode(head)));
+pub(crate) fn head_op(layout: Layout, head: &Head, sweep: Option<&Sweep>, version: Option<TxClock>) -> RowOp {
+    let mut op = RowOp::new(layout.log, layout.head_row(), WriteOp::Update(encode_with_sweep(head, sweep)));
     if !planted::is(Bug::UnconditionalHead) {
         op.expect.push(Expect::unchanged(version));
     }
     op
 }
 
-pub(crate) fn log_op(layout: Layout, record: &LogRecord) -> RowOp {
-    RowOp::new(layout.log, layout.log_row(record.last), WriteOp::Update(encode(record)))
+pub(crate) fn log_op(layout: Layout, record: &LogRecord, sweep: Option<&Sweep>) -> RowOp {
+    RowOp::new(layout.log, layout.log_row(record.last), WriteOp::Update(encode_with_sweep(record, sweep)))
 }
 
 /// A log row in memory. Values are read when first needed, once for all watches.
@@ -184,6 +190,8 @@ pub(crate) struct Commit {
     pub(crate) first: i64,
     pub(crate) last: i64,
     pub(crate) events: Vec<CommittedEvent>,
+    /// The sweep that this commit has completed. Its events are not in the log.
+    pub(crate) sweep: Option<Sweep>,
     /// The memory in use once all values have been read.
     pub(crate) bytes: usize,
 }
@@ -209,6 +217,23 @@ pub(crate) struct LazyVersion {
 }
 
 impl CommittedEvent {
+    /// The deletion of a key that had this version at `time`. The version is kept only if
+    /// `with_previous` is set.
+    pub(crate) fn deletion(
+        revision: i64,
+        (kv, time): (Arc<KeyValue>, TxClock),
+        with_previous: bool,
+    ) -> CommittedEvent {
+        let key = kv.key.clone();
+        let previous = with_previous.then(|| LazyVersion {
+            time,
+            revision: None,
+            value_bytes: kv.value.len(),
+            kv: kv.into(),
+        });
+        CommittedEvent { revision, key, new: None, previous }
+    }
+
     /// The memory that the event uses with its values, in bytes.
     pub(crate) fn size(&self, with_previous: bool) -> usize {
         let versions = self.new.iter().chain(self.previous.iter().filter(|_| with_previous));
@@ -217,6 +242,11 @@ impl CommittedEvent {
 }
 
 impl Commit {
+    /// Decodes a log row that was written at `time`.
+    pub(crate) fn decode(time: TxClock, value: &Value) -> Result<Commit> {
+        decode_with_sweep(value).map(|(record, sweep)| Commit { sweep, ..Commit::new(time, record) })
+    }
+
     pub(crate) fn new(time: TxClock, record: LogRecord) -> Commit {
         let mut events: Vec<CommittedEvent> = Vec::with_capacity(record.events.len());
         // The position of the latest event for each key that the commit has put and then replaced.
@@ -240,6 +270,6 @@ impl Commit {
             events.push(CommittedEvent { revision, key, new, previous });
         }
         let bytes = size_of::<Commit>() + events.iter().map(|it| it.size(true)).sum::<usize>();
-        Commit { time, first: record.first, last: record.last, events, bytes }
+        Commit { time, first: record.first, last: record.last, events, sweep: None, bytes }
     }
 }

@@ -116,6 +116,15 @@ impl Request {
         }
     }
 
+    /// Whether the request may put a key or grant a lease. As in etcd, a full disk accepts all
+    /// other requests.
+    pub(crate) fn adds_data(&self) -> bool {
+        match self.op() {
+            Some(op) => op.any(&mut |op| matches!(op, Op::Put(_))),
+            None => matches!(self, Request::Grant(_)),
+        }
+    }
+
     /// Whether the request may read at an explicit revision.
     pub(crate) fn reads_history(&self) -> bool {
         self.op().is_some_and(|op| op.any(&mut |op| matches!(op, Op::Range(range) if 0 < range.revision)))

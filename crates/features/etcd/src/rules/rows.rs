@@ -3,6 +3,7 @@
 use super::error::{Error, Result, code};
 use super::messages::KeyValue;
 use super::range::Keys;
+use super::sweep::Sweep;
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -13,8 +14,10 @@ use skein_model::{KeyRange, Schema, TableId, TxClock, Value};
 
 /// The maximum length of a key. Its escaped form can be twice as long, and must fit in a row key.
 pub(crate) const KEY_BYTES_MAX: usize = 8000;
-/// The first byte of every value.
+/// The first byte of a value.
 const FORMAT: u8 = 1;
+/// The first byte of a head or a log row that ends with a sweep. Requires cell version 0.10.
+const SWEEP_FORMAT: u8 = 2;
 
 // The first byte of each kind of row in the log table.
 const ATTACHMENT: u8 = b'a';
@@ -120,8 +123,10 @@ pub(crate) fn lease_rows() -> KeyRange {
     KeyRange::of_prefix(&[LEASE])
 }
 
-pub(crate) fn attachment_rows(lease: i64) -> KeyRange {
-    KeyRange::of_prefix(&numbered(ATTACHMENT, lease))
+/// The rows of a lease's keys, from the key `from` on.
+pub(crate) fn attachment_rows(lease: i64, from: &[u8]) -> KeyRange {
+    let prefix = numbered(ATTACHMENT, lease);
+    KeyRange { start: escape(&prefix, from).into(), ..KeyRange::of_prefix(&prefix) }
 }
 
 pub(crate) fn key_of_attachment(row: &[u8]) -> Bytes {
@@ -158,11 +163,26 @@ pub(crate) fn encode(record: &impl Serialize) -> Value {
     codec::to_value(&(FORMAT, record))
 }
 
+pub(crate) fn encode_with_sweep(record: &impl Serialize, sweep: Option<&Sweep>) -> Value {
+    sweep.map_or_else(|| encode(record), |sweep| codec::to_value(&(SWEEP_FORMAT, record, sweep)))
+}
+
 pub(crate) fn decode<T: DeserializeOwned>(value: &Value) -> Result<T> {
-    match value.bytes.split_first() {
-        Some((&FORMAT, rest)) => codec::decode("row of an etcd space", rest)
+    decode_format(FORMAT, value)
+}
+
+pub(crate) fn decode_with_sweep<T: DeserializeOwned>(value: &Value) -> Result<(T, Option<Sweep>)> {
+    if value.bytes.first() == Some(&SWEEP_FORMAT) {
+        return decode_format(SWEEP_FORMAT, value).map(|(record, sweep)| (record, Some(sweep)));
+    }
+    Ok((decode(value)?, None))
+}
+
+fn decode_format<T: DeserializeOwned>(format: u8, value: &Value) -> Result<T> {
+    match value.bytes.strip_prefix(&[format]) {
+        Some(rest) => codec::decode("row of an etcd space", rest)
             .map_err(|error| Error::new(code::DATA_LOSS, &error.to_string())),
-        _ => Err(Error::new(code::FAILED_PRECONDITION, "a row has an unknown format; upgrade this peer")),
+        None => Err(Error::new(code::FAILED_PRECONDITION, "a row has an unknown format; upgrade this peer")),
     }
 }
 
@@ -244,6 +264,12 @@ pub(crate) struct LogRecord {
     pub(crate) events: Vec<LogEvent>,
 }
 
+impl LogRecord {
+    pub(crate) fn without_events(revision: i64) -> LogRecord {
+        LogRecord { first: revision, last: revision, events: Vec::new() }
+    }
+}
+
 /// A change to a key. Its values are in the history of the key's row.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct LogEvent {
@@ -259,6 +285,8 @@ pub(crate) struct LogEvent {
 
 #[cfg(test)]
 skein_testkit::golden_layout!(golden_etcd_rows, FORMAT, Head, KeyRecord, Lease, LogRecord);
+#[cfg(test)]
+skein_testkit::golden_layout!(golden_etcd_sweep, SWEEP_FORMAT, Sweep);
 
 #[cfg(test)]
 mod tests {

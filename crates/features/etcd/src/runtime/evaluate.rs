@@ -13,12 +13,20 @@ use crate::rules::messages::{
 use crate::rules::range::{Keys, Selection, successor};
 use crate::rules::requests::Op;
 use crate::rules::rows::Head;
+use crate::rules::sweep::SweptKeys;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use std::sync::Arc;
 
 /// Fails unless keys may be attached to the lease with this ID.
 pub(super) type LeaseCheck<'a> = &'a (dyn Fn(i64) -> Result<()> + Sync);
+
+/// What an operation writes.
+pub(super) enum Writes {
+    Changes(Vec<Change>),
+    /// A deletion that is too large for one commit.
+    Sweep(SweptKeys),
+}
 
 /// Runs an operation on a snapshot at the head's revision, and returns its response and changes.
 /// An operation that reads at an explicit revision requires a snapshot without overlays.
@@ -27,17 +35,17 @@ pub(super) fn evaluate<'a>(
     (head, before): (Head, Snapshot<'a>),
     check_lease: LeaseCheck<'a>,
     budget: &'a mut ResponseBudget,
-) -> BoxFuture<'a, Result<(Response, Vec<Change>)>> {
+) -> BoxFuture<'a, Result<(Response, Writes)>> {
     Box::pin(async move {
-        let (changes, size, last_read) = Default::default();
-        let mut it = Evaluation { head, before, check_lease, budget, changes, size, last_read };
+        let (changes, size, last_read, swept) = Default::default();
+        let mut it = Evaluation { head, before, check_lease, budget, changes, size, last_read, swept };
         let response = match op {
             Op::Range(range) => Response::Range(it.range(range).await?),
             Op::Put(put) => Response::Put(it.put(put).await?),
-            Op::Delete(delete) => Response::DeleteRange(it.delete(delete).await?),
+            Op::Delete(delete) => Response::DeleteRange(it.delete(delete, true).await?),
             Op::Txn(txn) => Response::Txn(it.txn(txn).await?),
         };
-        Ok((response, it.changes))
+        Ok((response, it.swept.map_or(Writes::Changes(it.changes), Writes::Sweep)))
     })
 }
 
@@ -51,6 +59,8 @@ struct Evaluation<'a> {
     size: Size,
     /// A conditional update compares and then writes the same key.
     last_read: Option<(&'a [u8], Version)>,
+    /// The keys of a sweep, of which `changes` has only the first.
+    swept: Option<SweptKeys>,
 }
 
 /// An element of the chosen branches of a transaction, in pre-order.
@@ -86,6 +96,7 @@ impl<'a> Evaluation<'a> {
     async fn txn(&mut self, txn: &'a TxnRequest) -> Result<TxnResponse> {
         let steps = self.choose(txn).await?;
         self.check(&steps).await?;
+        let is_alone = steps.iter().filter(|step| !matches!(step, Step::Branch(..))).count() == 1;
         let mut results = Vec::with_capacity(steps.len());
         for step in &steps {
             let mut result = ResponseOp::default();
@@ -93,7 +104,9 @@ impl<'a> Evaluation<'a> {
                 Step::Branch(..) => continue,
                 Step::Range(range) => result.response_range = Some(self.range(range).await?),
                 Step::Put(put) => result.response_put = Some(self.put(put).await?),
-                Step::Delete(delete) => result.response_delete_range = Some(self.delete(delete).await?),
+                Step::Delete(delete) => {
+                    result.response_delete_range = Some(self.delete(delete, is_alone).await?)
+                }
             }
             results.push(result);
         }
@@ -186,18 +199,31 @@ impl<'a> Evaluation<'a> {
         Ok(PutResponse { header: self.header(), prev_kv })
     }
 
-    fn delete(&mut self, delete: &'a DeleteRangeRequest) -> BoxFuture<'_, Result<DeleteRangeResponse>> {
+    /// A deletion can become a sweep only if it `is_alone` in its request.
+    fn delete(
+        &mut self,
+        delete: &'a DeleteRangeRequest,
+        is_alone: bool,
+    ) -> BoxFuture<'_, Result<DeleteRangeResponse>> {
         Box::pin(async move {
             let (keys, revision) = (Keys::new(&delete.key, &delete.range_end), self.head.revision + 1);
             let own = self.own_overlay(keys);
             let overlays = &[self.before.overlays, &[&own]].concat();
-            let (snapshot, mut response) =
-                (Snapshot { overlays, ..self.before }, DeleteRangeResponse::default());
+            let store = self.before.store;
+            let mut room = (is_alone && store.has_version_0_10()).then_some(store.step_room);
+            // The room in a step limits the reads instead.
+            let reads = self.before.reads.filter(|_| room.is_none());
+            let snapshot = Snapshot { overlays, reads, ..self.before };
+            let (mut response, mut is_sweep) = (DeleteRangeResponse::default(), false);
             let mut remove = |kv: Arc<KeyValue>| {
                 response.deleted += 1;
                 if delete.prev_kv {
                     self.budget.add(kv.size())?;
                     response.prev_kvs.push(KeyValue::clone(&kv));
+                }
+                is_sweep = is_sweep || room.as_mut().is_some_and(|room| !room.take(&kv));
+                if is_sweep {
+                    return Ok(delete.prev_kv);
                 }
                 let key = kv.key.clone();
                 let earlier = own.get(&key).and_then(|_| self.changes.iter().find(|it| it.key == key));
@@ -205,6 +231,10 @@ impl<'a> Evaluation<'a> {
                 self.record(Change { revision, key, new: None, previous }).map(|()| true)
             };
             snapshot.visit(keys, usize::MAX, &mut remove).await?;
+            if is_sweep {
+                response.deleted = snapshot.count(keys).await? as i64;
+                self.swept = Some(SweptKeys::range(keys));
+            }
             Ok(DeleteRangeResponse { header: self.header(), ..response })
         })
     }
@@ -215,7 +245,7 @@ impl<'a> Evaluation<'a> {
             let Size { rows, bytes } = Size::REQUEST_MAX;
             let text = format!(
                 "a request can change at most {rows} rows or {} MiB, counting keys and their leases; \
-                 change fewer keys at a time",
+                 change fewer keys at a time, or make a large deletion the only operation",
                 bytes >> 20
             );
             return Err(Error::new(code::INVALID_ARGUMENT, &text));

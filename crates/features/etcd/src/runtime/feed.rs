@@ -7,7 +7,7 @@ use super::store::Store;
 use crate::rules::draft::Commit;
 use crate::rules::error::{Error, Result};
 use crate::rules::range::successor;
-use crate::rules::rows::{Head, decode};
+use crate::rules::rows::{Head, decode_with_sweep};
 use futures_util::FutureExt as _;
 use skein_cell::{WatchEvent, WatchRequest, step_deadline};
 use skein_model::locked;
@@ -138,13 +138,10 @@ impl Feed {
             };
             for version in versions {
                 let Some(value) = &version.value else { continue };
-                if std::mem::replace(&mut head, decode(value)?).revision != head.revision {
+                if std::mem::replace(&mut head, decode_with_sweep(value)?.0).revision != head.revision {
                     let (row, time) = (layout.log_row(head.revision), version.time);
                     let record = cell.read_boxed(layout.log, row, Some(time), step_deadline()).await?.value;
-                    self.publish(
-                        head,
-                        record.as_ref().map(decode).transpose()?.map(|it| Commit::new(time, it)),
-                    );
+                    self.publish(head, record.map(|it| Commit::decode(time, &it)).transpose()?);
                 }
             }
         }
@@ -182,7 +179,7 @@ mod tests {
     }
 
     fn commit(revision: i64, time: TxClock) -> Commit {
-        Commit { first: revision, last: revision, time, events: Vec::new(), bytes: 1 << 20 }
+        Commit { first: revision, last: revision, time, events: Vec::new(), sweep: None, bytes: 1 << 20 }
     }
 
     #[tokio::test(start_paused = true)]

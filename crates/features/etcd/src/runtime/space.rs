@@ -9,12 +9,13 @@ use crate::rules::error::{Error, Result, code};
 use crate::rules::messages::{LeaseTimeToLiveRequest, Request, Response};
 use crate::rules::requests::Requester;
 use crate::rules::rows::Layout;
+use crate::rules::sweep::StepRoom;
 use bytes::Bytes;
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use prost::Message as _;
 use skein_cell::{CallError, Cell, Service, codec};
-use skein_model::{HostId, locked};
+use skein_model::{HostId, TxClock, locked};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::sync::mpsc::error::TrySendError;
@@ -95,15 +96,18 @@ impl Outcome {
 }
 
 impl Space {
-    pub(super) fn new(cell: Cell, layout: Layout) -> Space {
+    pub(super) fn new(cell: Cell, layout: Layout, step_room: StepRoom) -> Space {
         let (feed, writer) = Default::default();
-        Space { store: Arc::new(Store::new(cell, layout)), feed, writer, always_writes: false }
+        Space { store: Arc::new(Store::new(cell, layout, step_room)), feed, writer, always_writes: false }
     }
 
     /// Returns a handle with a writer of its own, as if this peer wrongly took itself for the
     /// leader. Tests use it to check that concurrent writers are safe.
     pub fn with_rival_writer(&self) -> Space {
-        Space { always_writes: true, ..Space::new(self.store.cell.clone(), self.layout()) }
+        Space {
+            always_writes: true,
+            ..Space::new(self.store.cell.clone(), self.layout(), self.store.step_room)
+        }
     }
 
     pub(crate) fn layout(&self) -> Layout {
@@ -131,12 +135,24 @@ impl Space {
             let Some(op) = request.op().filter(|_| !request.writes()) else {
                 return self.ask_writer(request, requester, deadline).await;
             };
-            let HeadRead { head, time, .. } = self.current(deadline).await?;
+            let current = self.current(deadline).await?;
+            let (head, time) = (current.head, current.keys_time());
             let snapshot = Snapshot { store: &self.store, time: Some(time), overlays: &[], reads: None };
             let read =
                 timeout_at(deadline + SCAN_TIMEOUT, evaluate(op, (head, snapshot), &|_| Ok(()), budget));
             Ok(read.await.map_err(|_| Error::TIMED_OUT)??.0)
         })
+    }
+
+    /// Whether a revision had been superseded by `time`. For a user whose grant dates from then, it
+    /// is as good as compacted.
+    pub(crate) async fn ended_by(&self, revision: i64, time: TxClock) -> Result<bool> {
+        if time == TxClock::ZERO {
+            return Ok(false);
+        }
+        let next = revision.saturating_add(1);
+        let commit = self.store.commits(next, 1).await?.pop();
+        Ok(commit.is_some_and(|commit| next < commit.first || commit.time <= time))
     }
 
     /// The current revision.

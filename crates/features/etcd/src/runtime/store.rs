@@ -5,11 +5,13 @@ use crate::rules::draft::{Commit, LazyVersion, Overlay, Version};
 use crate::rules::error::{Error, Result, code};
 use crate::rules::messages::KeyValue;
 use crate::rules::range::Keys;
-use crate::rules::rows::{self, Head, KeyRecord, Layout, decode};
+use crate::rules::rows::{self, Head, KeyRecord, Layout, decode, decode_with_sweep};
+use crate::rules::sweep::{StepRoom, Sweep};
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, join_all};
-use skein_cell::{Cell, RequestError, Scan, ScanRequest, ScanRow, step_deadline};
-use skein_model::{KeyRange, RowOp, Slice, TableId, TxClock, Value, WriteOp, locked};
+use skein_cell::{Cell, RequestError, Scan, ScanRequest, ScanRow, TxOutcome, step_deadline};
+use skein_model::access::UserNumber;
+use skein_model::{CellVersion, Expect, KeyRange, RowOp, Slice, TableId, TxClock, Value, WriteOp, locked};
 use std::collections::VecDeque;
 use std::ops::Bound;
 use std::sync::{Arc, Mutex};
@@ -17,7 +19,7 @@ use std::sync::{Arc, Mutex};
 const CHUNK_ROWS: usize = 1000;
 const CHUNK_BYTES: usize = 256 << 10;
 /// The number of values that are read concurrently.
-const READS_AT_ONCE: usize = 16;
+pub(super) const READS_AT_ONCE: usize = 16;
 /// The number of paginated lists whose remaining counts are cached.
 const COUNTS_MAX: usize = 64;
 
@@ -28,6 +30,8 @@ pub(super) type CountKey = (i64, Vec<u8>, Vec<u8>);
 pub(super) struct Store {
     pub(super) cell: Cell,
     pub(super) layout: Layout,
+    /// The room in each step of a sweep.
+    pub(super) step_room: StepRoom,
     counts: Mutex<VecDeque<(CountKey, u64)>>,
     log_start: Mutex<LogStart>,
 }
@@ -46,16 +50,25 @@ struct LogStart {
 pub(super) struct HeadRead {
     pub(super) head: Head,
     pub(super) version: TxClock,
-    /// A timestamp at which the keys are at the head's revision.
+    /// The timestamp of the read.
     pub(super) time: TxClock,
+    /// The unfinished sweep, if any.
+    pub(super) sweep: Option<Sweep>,
+}
+
+impl HeadRead {
+    /// A timestamp at which the keys are at the head's revision.
+    pub(super) fn keys_time(&self) -> TxClock {
+        self.sweep.as_ref().map_or(self.time, |sweep| sweep.before)
+    }
 }
 
 type RowVisitor<'a> = &'a mut (dyn FnMut(&ScanRow, &Value) -> Result<bool> + Send);
 
 impl Store {
-    pub(super) fn new(cell: Cell, layout: Layout) -> Store {
+    pub(super) fn new(cell: Cell, layout: Layout, step_room: StepRoom) -> Store {
         let log_start = Mutex::new(LogStart { key: rows::log_rows(0).start, needed_until: TxClock::ZERO });
-        Store { cell, layout, counts: Mutex::default(), log_start }
+        Store { cell, layout, step_room, counts: Mutex::default(), log_start }
     }
 
     pub(super) fn slice(&self) -> Slice {
@@ -67,7 +80,26 @@ impl Store {
         let read =
             self.cell.read_boxed(self.layout.log, self.layout.head_row(), None, step_deadline()).await?;
         let Some(value) = &read.value else { return Ok(None) };
-        Ok(Some(HeadRead { head: decode(value)?, version: read.time, time: read.read_time }))
+        let (head, sweep) = decode_with_sweep(value)?;
+        Ok(Some(HeadRead { head, version: read.time, time: read.read_time, sweep }))
+    }
+
+    /// Whether all peers understand sweeps, and accept a commit without new data on a full disk.
+    pub(super) fn has_version_0_10(&self) -> bool {
+        self.cell.state().has(CellVersion::V0_10)
+    }
+
+    /// Commits operations, the first of which writes the head.
+    pub(super) async fn write(
+        &self,
+        author: Option<UserNumber>,
+        mut ops: Vec<RowOp>,
+        adds_data: bool,
+    ) -> std::result::Result<Option<TxClock>, RequestError> {
+        if !adds_data && self.has_version_0_10() {
+            ops[0].expect.push(Expect::Upkeep);
+        }
+        self.cell.write_ops_as(author, ops, step_deadline()).await.map(TxOutcome::committed)
     }
 
     /// Whether both tables are empty, including rows that were placed for another table ID.
@@ -129,7 +161,7 @@ impl Store {
     pub(super) async fn commits(&self, from: i64, count: usize) -> Result<Vec<Arc<Commit>>> {
         let (mut commits, mut bytes) = (Vec::<Arc<Commit>>::new(), 0);
         let mut add = |row: &ScanRow, value: &Value| {
-            let commit = Commit::new(row.time, decode(value)?);
+            let commit = Commit::decode(row.time, value)?;
             if commits.last().is_some_and(|last| last.last + 1 != commit.first) {
                 return Ok(false);
             }
@@ -233,7 +265,7 @@ impl Store {
         for event in events {
             overlay.insert(event.key.clone(), event.new.as_ref().and_then(|it| it.kv.get().cloned()));
         }
-        Ok((commit.time.prev(), overlay))
+        Ok((commit.sweep.as_ref().map_or(commit.time.prev(), |sweep| sweep.before), overlay))
     }
 
     pub(super) fn cached_count(&self, key: &CountKey) -> Option<u64> {

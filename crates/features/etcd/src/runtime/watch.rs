@@ -5,6 +5,7 @@
 //! events.
 
 use super::space::Space;
+use super::store::Snapshot;
 use crate::rules::budget::ResponseBudget;
 use crate::rules::draft::{Commit, CommittedEvent, LazyVersion};
 use crate::rules::error::{Error, Result};
@@ -14,6 +15,7 @@ use crate::rules::messages::{
 };
 use crate::rules::range::Keys;
 use crate::rules::rows::{Head, KEY_BYTES_MAX};
+use crate::rules::sweep::Sweep;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use skein_model::planted::{self, Bug};
@@ -118,6 +120,19 @@ impl WatchStream {
         })
     }
 
+    /// Creates a watch as if all revisions so far had been compacted.
+    pub(crate) async fn request_compacted(
+        &mut self,
+        create: WatchCreateRequest,
+        deadline: Instant,
+    ) -> Result<()> {
+        let mut head = self.space.current(deadline).await?.head;
+        self.revision = self.revision.max(head.revision);
+        head.compacted = head.revision.max(create.start_revision).saturating_add(1);
+        self.create(create, head);
+        Ok(())
+    }
+
     /// Responds to a creation request without creating a watch.
     pub(crate) fn reject(&mut self, reason: &str) {
         let response = self.respond(NO_ID);
@@ -183,7 +198,13 @@ impl WatchStream {
                 };
                 match commits.first().map_or(self.revision + 1, |commit| commit.first) {
                     oldest if from < oldest => self.end_as_compacted(id, oldest),
-                    _ => self.deliver(id, &commits, budget).await?,
+                    _ if let Some(sweep) = &commits[0].sweep => {
+                        self.deliver_sweep(id, &commits[0], sweep, budget).await?;
+                    }
+                    _ => {
+                        let listed = commits.iter().take_while(|commit| commit.sweep.is_none()).count();
+                        self.deliver(id, &commits[..listed], budget).await?;
+                    }
                 }
             }
             self.report_progress();
@@ -252,6 +273,51 @@ impl WatchStream {
         }
     }
 
+    /// Advances one watch past a sweep. Its events are the swept keys in the watch's range, as they
+    /// were before the sweep.
+    async fn deliver_sweep(
+        &mut self,
+        id: i64,
+        commit: &Commit,
+        sweep: &Sweep,
+        budget: &mut ResponseBudget,
+    ) -> Result<()> {
+        let (request, mut events) = (&self.watches[&id].request, Vec::new());
+        let snapshot =
+            Snapshot { store: &self.space.store, time: Some(sweep.before), overlays: &[], reads: None };
+        let bytes_before = budget.bytes();
+        let mut add = |kv: Arc<KeyValue>| {
+            if sweep.keys.contains(&kv) {
+                let event = CommittedEvent::deletion(commit.last, (kv, sweep.before), request.prev_kv);
+                budget.add(event.size(request.prev_kv))?;
+                events.push(event);
+            }
+            Ok(true)
+        };
+        let found = match request.filters.contains(&Filter::Nodelete.into()) {
+            true => Ok(()),
+            false => snapshot.visit(sweep.keys.within(request.keys()), usize::MAX, &mut add).await,
+        };
+        // The delivery counts the events again.
+        budget.remove(budget.bytes() - bytes_before);
+        match found {
+            Ok(()) => {
+                let commit = Commit { events, sweep: Some(sweep.clone()), ..*commit };
+                self.deliver(id, &[Arc::new(commit)], budget).await
+            }
+            Err(error)
+                if error != Error::GONE && error.is_unavailable() || error == Error::TOO_MANY_REQUESTS =>
+            {
+                Err(error)
+            }
+            // The revision is too large to send, or is no longer retained.
+            Err(_) => {
+                self.end_as_compacted(id, commit.last + 1);
+                Ok(())
+            }
+        }
+    }
+
     /// Advances the watches whose cursors lie within these commits, starting with watch `first`.
     async fn deliver(
         &mut self,
@@ -261,6 +327,8 @@ impl WatchStream {
     ) -> Result<()> {
         let revisions = commits[0].first..=commits[commits.len() - 1].last.min(self.revision);
         let watches = self.watches.range(first..).chain(self.watches.range(..first));
+        // The events of a sweep were read for one watch.
+        let watches = watches.take(if commits[0].sweep.is_some() { 1 } else { usize::MAX });
         let ids: Vec<i64> = watches.filter(|it| revisions.contains(&it.1.next)).map(|it| *it.0).collect();
         for id in ids {
             let Some(watch) = self.watches.get_mut(&id) else { continue };

@@ -8,8 +8,9 @@
 //! that no other writer has taken over. Running on the cohort's leader is only an optimisation.
 
 mod leases;
+mod sweeps;
 
-use super::evaluate::evaluate;
+use super::evaluate::{Writes, evaluate};
 use super::feed::Feed;
 use super::store::{Snapshot, Store};
 use crate::rules::budget::{ReadBudget, ResponseBudget};
@@ -29,6 +30,7 @@ use std::collections::VecDeque;
 use std::mem::{replace, take};
 use std::sync::Arc;
 use std::time::Duration;
+use sweeps::Sweeper;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, MissedTickBehavior, interval, timeout_at};
@@ -37,7 +39,8 @@ use tokio::time::{Instant, MissedTickBehavior, interval, timeout_at};
 const BATCH_MAX: Size = Size { rows: 1000, bytes: 1 << 20 };
 /// A draft accepts no further request once its requests have taken this long to evaluate.
 const BATCH_TIME_MAX: Duration = Duration::from_millis(50);
-/// How long expiry pauses after it was rejected, and writes after they met a full disk.
+/// How long expiry and sweeps pause after they were rejected, and writes after they met a full
+/// disk.
 const PAUSE: Duration = Duration::from_millis(200);
 /// The interval between checks for expired leases and for a new leader.
 const TICK: Duration = Duration::from_millis(100);
@@ -58,7 +61,8 @@ pub(super) enum Outcome {
 
 enum Work {
     Call(Call),
-    /// The rest of a revocation that needs several commits.
+    /// The rest of a revocation that needs several revisions, because the cell version has no
+    /// sweeps.
     Resume(i64, Call),
     /// Revokes a lease unless it has been renewed.
     Expire(i64),
@@ -69,6 +73,8 @@ enum Work {
 enum Effect {
     ReadOnly,
     Write,
+    /// A write that adds no data.
+    Upkeep,
     /// An earlier commit has written a part of the request.
     Partial,
 }
@@ -87,12 +93,17 @@ impl Batch {
     /// Sends each request its result if the batch has succeeded (`true`). With `false`, the batch
     /// had no effect, and may be retried.
     fn reply(self, has_succeeded: &Result<bool>) {
+        let adds_data = self.replies.iter().any(|(_, effect, _)| matches!(effect, Effect::Write));
         for (reply, effect, result) in self.replies {
             // The caller may have timed out.
             let _ = reply.send(match (has_succeeded, effect) {
                 (Ok(true), _) => Outcome::Done(result),
                 (_, Effect::Partial) => Outcome::Done(Err(Error::TIMED_OUT)),
-                (Err(error), Effect::Write) => Outcome::Done(Err(error.clone())),
+                // The disk may accept the request on its own.
+                (Err(error), Effect::Upkeep) if adds_data && *error == Error::NO_SPACE => {
+                    Outcome::NotRun(Error::NO_LEADER)
+                }
+                (Err(error), Effect::Write | Effect::Upkeep) => Outcome::Done(Err(error.clone())),
                 (Ok(false), _) | (_, Effect::ReadOnly) => Outcome::NotRun(Error::NO_LEADER),
             });
         }
@@ -118,8 +129,12 @@ struct Writer {
     in_flight: Option<(Arc<Draft>, JoinHandle<Result<Decision>>)>,
     /// When a commit last met a full disk.
     disk_full_at: Option<Instant>,
-    /// When a commit that ended leases was last rejected.
+    /// When a commit that added no data last met a full disk.
+    no_room_for_upkeep_at: Option<Instant>,
+    /// When a commit that ended leases, or a step of a sweep, was last rejected.
     expiry_rejected_at: Option<Instant>,
+    /// The sweep that is running, or waiting for the drafts. Later writes wait for it.
+    sweeper: Option<Sweeper>,
     head_version: TxClock,
 }
 
@@ -141,10 +156,13 @@ pub(super) async fn run(
         in_flight,
         head_version,
         disk_full_at: None,
+        no_room_for_upkeep_at: None,
         expiry_rejected_at: None,
+        sweeper: None,
     };
     let Err(error) = writer.serve(&mut calls, is_wanted).await;
     calls.close();
+    writer.cancel_sweep(&error);
     writer.batch.reply(&Ok(false));
     let queued = std::iter::from_fn(|| calls.try_recv().ok().map(Work::Call));
     for work in writer.waiting.into_iter().chain(queued) {
@@ -171,7 +189,7 @@ impl Writer {
             let has_room = self.waiting.len() < BATCH_MAX.rows;
             // The waiting work does not fit the current draft, and need not be examined again.
             let mut deferred = self.waiting.len();
-            let mut first = None;
+            let (mut first, can_sweep) = (None, self.can_sweep());
             tokio::select! {
                 biased;
                 Some(decision) = OptionFuture::from(self.in_flight.as_mut().map(|it| &mut it.1)) => {
@@ -185,13 +203,13 @@ impl Writer {
                     return Err(Error::NO_LEADER);
                 },
                 call = calls.recv(), if has_room => first = Some(call.ok_or(Error::STOPPED)?),
+                () = std::future::ready(()), if can_sweep => {}
             }
             let room = BATCH_MAX.rows.saturating_sub(self.waiting.len());
             for call in first.into_iter().chain((0..room).map_while(|_| calls.try_recv().ok())) {
-                match *call.request {
-                    // Keepalives are cheap and urgent, so they do not wait behind writes.
-                    Request::KeepAlive(_) => self.run_call(call).await,
-                    _ => self.waiting.push_back(Work::Call(call)),
+                match self.is_urgent(&call.request) {
+                    true => self.run_call(call).await,
+                    false => self.waiting.push_back(Work::Call(call)),
                 }
                 calls_ahead -= usize::from(calls_ahead != 0);
             }
@@ -199,6 +217,10 @@ impl Writer {
                 self.waiting
                     .extend((0..room).map_while(|_| self.leases.pop_due(expire_until).map(Work::Expire)));
                 (expire_until, calls_ahead) = (Instant::now(), calls.len());
+            }
+            if self.can_sweep() {
+                self.sweep_once().boxed().await?;
+                deferred = 0;
             }
             self.fill_draft(deferred).await?;
             if self.in_flight.is_none() && !(self.batch.replies.is_empty() && self.draft.is_empty()) {
@@ -208,12 +230,27 @@ impl Writer {
         }
     }
 
+    /// Whether a request need not wait behind writes. Keepalives are cheap, and a health check must
+    /// succeed during a sweep.
+    fn is_urgent(&self, request: &Request) -> bool {
+        match request {
+            Request::KeepAlive(lease) => !self.is_sweeping(lease.id),
+            Request::TimeToLive(lease) => {
+                self.sweeper.is_some() && !lease.keys && !self.is_sweeping(lease.id)
+            }
+            _ => false,
+        }
+    }
+
     /// Discards both drafts after a rejected commit, for example on a full disk. Unlike a restart,
     /// this needs no write, and keeps the deadlines of the leases.
     fn roll_back(&mut self, error: &Error) {
         let Some((rejected, _)) = self.in_flight.take() else { return };
         self.disk_full_at = (*error == Error::NO_SPACE).then(Instant::now);
-        if rejected.former_leases.iter().any(|(_, former)| former.is_some()) {
+        // Without new data in the same commit, expiry may succeed at once.
+        let is_data_rejected = *error == Error::NO_SPACE && rejected.adds_data();
+        self.no_room_for_upkeep_at = self.disk_full_at.filter(|_| !is_data_rejected);
+        if !is_data_rejected && rejected.former_leases.iter().any(|(_, former)| former.is_some()) {
             self.expiry_rejected_at = Some(Instant::now());
         }
         let next = replace(&mut self.draft, Draft::after(rejected.base));
@@ -221,10 +258,11 @@ impl Writer {
             self.leases.replace(*id, *former);
         }
         take(&mut self.batch).reply(&Ok(false));
+        self.cancel_sweep(&Error::NO_LEADER);
         self.waiting.retain(|work| !matches!(work, Work::Resume(..)));
     }
 
-    /// Fences off other writers, and restarts the TTL of every lease.
+    /// Fences off other writers, restarts the TTL of every lease, and continues any sweep.
     async fn take_over(&mut self) -> Result<()> {
         let Store { cell, layout, .. } = &*self.store;
         let found = self.store.head().await?;
@@ -251,14 +289,12 @@ impl Writer {
         };
         if must_jump {
             head = head.on_timeline(timeline, cell.now());
-            ops.push(log_op(
-                *layout,
-                &LogRecord { first: head.revision, last: head.revision, events: Vec::new() },
-            ));
+            ops.push(log_op(*layout, &LogRecord::without_events(head.revision), None));
         }
-        ops.push(head_op(*layout, &head, found.map(|it| it.version)));
-        self.head_version =
-            cell.write_ops(ops, step_deadline()).await?.committed().ok_or(Error::NO_LEADER)?;
+        let (version, sweep) = found.map_or((None, None), |it| (Some(it.version), it.sweep));
+        ops.insert(0, head_op(*layout, &head, sweep.as_ref(), version));
+        self.head_version = self.store.write(None, ops, false).await?.ok_or(Error::NO_LEADER)?;
+        self.sweeper = sweep.map(Sweeper::resume);
         self.draft = Draft::after(head);
         self.feed.publish(head, None);
         let mut restart = |_: &ScanRow, value: &Value| {
@@ -276,7 +312,7 @@ impl Writer {
         if self.waiting.front().is_some_and(reads_history) {
             at = 0;
         }
-        while let Some(work) = self.waiting.get(at).filter(|_| !self.is_full()) {
+        while let Some(work) = self.waiting.get(at).filter(|_| !self.is_full() && self.sweeper.is_none()) {
             if reads_history(work) && !(self.in_flight.is_none() && self.draft.is_empty()) {
                 break;
             }
@@ -320,7 +356,9 @@ impl Writer {
             return;
         }
         // Otherwise, a stream of failing writes would take every batch of keepalives with it.
-        if is_recent(self.disk_full_at) && call.request.writes() {
+        if is_recent(self.disk_full_at) && call.request.adds_data()
+            || is_recent(self.no_room_for_upkeep_at) && call.request.writes()
+        {
             let _ = call.reply.send(Outcome::NotRun(Error::NO_SPACE));
             return;
         }
@@ -329,6 +367,12 @@ impl Writer {
         self.batch.response_bytes += budget.bytes();
         match (result.unwrap_or(Err(Error::TIMED_OUT)), &*call.request) {
             (Err(error), _) if error.is_unavailable() => _ = call.reply.send(Outcome::NotRun(error)),
+            (Ok(response), request)
+                if request.writes()
+                    && let Some(sweeper) = &mut self.sweeper =>
+            {
+                sweeper.caller = Some((call.reply, response));
+            }
             (Ok(_), Request::Revoke(lease)) if self.leases.get(lease.id).is_some() => {
                 self.waiting.push_back(Work::Resume(lease.id, call));
             }
@@ -336,7 +380,11 @@ impl Writer {
                 let _ = call.reply.send(Outcome::Done(result));
             }
             (result, request) => {
-                let effect = if request.writes() { Effect::Write } else { Effect::ReadOnly };
+                let effect = match request.writes() {
+                    true if request.adds_data() => Effect::Write,
+                    true => Effect::Upkeep,
+                    false => Effect::ReadOnly,
+                };
                 self.add_reply(call, effect, result);
             }
         }
@@ -357,8 +405,11 @@ impl Writer {
             let snapshot =
                 Snapshot { store: &self.store, time: None, overlays: &self.overlays(), reads: Some(&reads) };
             let check_lease = |id| self.leases.usable(id, &call.requester).map(drop);
-            let (response, changes) = evaluate(op, (head, snapshot), &check_lease, budget).await?;
-            self.draft.add(changes);
+            let (response, writes) = evaluate(op, (head, snapshot), &check_lease, budget).await?;
+            match writes {
+                Writes::Changes(changes) => self.draft.add(changes),
+                Writes::Sweep(keys) => self.sweeper = Some(Sweeper::new(keys, call.requester.author)),
+            }
             return Ok(response);
         }
         match &*call.request {
@@ -377,11 +428,17 @@ impl Writer {
         [&self.in_flight.as_ref().map_or(&self.draft, |(draft, _)| draft).overlay, &self.draft.overlay]
     }
 
-    fn start_commit(&mut self) -> Result<()> {
+    /// Fails if the cell has been restored or recovered, or the tables have been released.
+    fn check_catalog(&self) -> Result<()> {
         let state = self.store.cell.state();
         if state.timeline() != self.draft.head.timeline || !self.store.layout.is_in(&state.schema) {
             return Err(Error::NO_LEADER);
         }
+        Ok(())
+    }
+
+    fn start_commit(&mut self) -> Result<()> {
+        self.check_catalog()?;
         let next = Draft::after(self.draft.head);
         let draft = Arc::new(replace(&mut self.draft, next));
         let (store, feed, batch) = (self.store.clone(), self.feed.clone(), take(&mut self.batch));
@@ -395,6 +452,12 @@ fn is_recent(time: Option<Instant>) -> bool {
     time.is_some_and(|time| time.elapsed() < PAUSE)
 }
 
+/// Whether a commit that fails with this error has written nothing.
+fn is_rejection(error: &RequestError) -> bool {
+    use RequestError::{Full, Overloaded, TooLarge, Waited};
+    matches!(error, Full { .. } | Overloaded { .. } | TooLarge { .. } | Waited { .. })
+}
+
 /// Commits a draft, or only confirms the head if it is empty, and then replies to its requests.
 async fn commit(
     store: Arc<Store>,
@@ -403,16 +466,14 @@ async fn commit(
     batch: Batch,
     head_version: TxClock,
 ) -> Result<Decision> {
-    use RequestError::{Full, Overloaded, TooLarge, Waited};
     let mut is_unchanged = draft.is_empty();
     let version = if draft.is_empty() {
         store.head().await.map(|read| read.map(|it| it.version).filter(|it| *it == head_version))
     } else {
         let ops = draft.ops(store.layout, head_version);
-        let outcome = store.cell.write_ops_as(batch.author.flatten(), ops, step_deadline()).await;
-        is_unchanged =
-            matches!(outcome, Err(Full { .. } | Overloaded { .. } | TooLarge { .. } | Waited { .. }));
-        outcome.map(|it| it.committed()).map_err(Error::from)
+        let outcome = store.write(batch.author.flatten(), ops, draft.adds_data()).await;
+        is_unchanged = outcome.as_ref().is_err_and(is_rejection);
+        outcome.map_err(Error::from)
     };
     batch.reply(&version.clone().map(|it| it.is_some()));
     let version = match version {

@@ -121,6 +121,11 @@ impl Truth {
                     state.insert(new.key.clone(), new);
                 }
             }
+            let ended = events.iter().filter_map(|event| event.prev_kv.as_ref()).find(|kv| kv.lease != 0);
+            require(
+                ended.is_none_or(|ended| state.values().all(|kv| kv.lease != ended.lease)),
+                &format!("revision {at} deletes only some keys of a lease"),
+            )?;
             states.push(state.clone());
         }
         Ok(Truth { events, states, written })

@@ -1,8 +1,9 @@
 //! The writer's operations on leases.
 
+use super::sweeps::Sweeper;
 use super::{Call, Effect, Work, Writer};
-use crate::rules::budget::{ReadBudget, ResponseBudget};
-use crate::rules::draft::{Change, Previous, Size};
+use crate::rules::budget::ResponseBudget;
+use crate::rules::draft::{Change, Previous};
 use crate::rules::error::{Error, Result, code};
 use crate::rules::messages::{
     HeaderResponse, LeaseGrantRequest, LeaseId, LeaseLeasesResponse, LeaseResponse, Request, Response,
@@ -10,10 +11,13 @@ use crate::rules::messages::{
 use crate::rules::range::Keys;
 use crate::rules::requests::Requester;
 use crate::rules::rows::{self, Lease};
-use crate::runtime::store::Snapshot;
+use crate::rules::sweep::{Step, SweptKeys};
+use crate::runtime::store::{READS_AT_ONCE, Snapshot};
 use bytes::Bytes;
+use futures_util::future::try_join_all;
 use skein_cell::ScanRow;
 use skein_model::Value;
+use skein_model::access::UserNumber;
 use std::collections::BTreeSet;
 use tokio::time::Instant;
 
@@ -48,7 +52,7 @@ impl Writer {
                         Ok(true)
                     };
                     if request.keys {
-                        self.visit_keys(lease.id, &mut add).await?;
+                        self.visit_keys(lease.id, b"", &mut add).await?;
                     }
                     let left = deadline.saturating_duration_since(Instant::now()).as_secs() as i64;
                     LeaseResponse { granted_ttl: lease.ttl, keys, ..state(lease.id, left) }
@@ -65,9 +69,10 @@ impl Writer {
                         .ok_or(Error::PERMISSION_DENIED)
                 };
                 if call.requester.writable.is_some() {
-                    self.visit_keys(*id, &mut check).await?;
+                    self.visit_keys(*id, b"", &mut check).await?;
                 }
-                return self.revoke(lease).await.map(|_| Response::Done(HeaderResponse::default()));
+                self.revoke(lease, call.requester.author).await?;
+                return Ok(Response::Done(HeaderResponse::default()));
             }
             _ => {
                 budget.add(self.leases.len() * size_of::<LeaseId>())?;
@@ -105,14 +110,14 @@ impl Writer {
 
     pub(super) async fn expire(&mut self, id: i64) -> Result<()> {
         match self.leases.get(id) {
-            Some((lease, deadline)) if deadline <= Instant::now() => self.revoke(lease).await.map(drop),
+            Some((lease, deadline)) if deadline <= Instant::now() => self.revoke(lease, None).await.map(drop),
             _ => Ok(()),
         }
     }
 
     pub(super) async fn resume_revocation(&mut self, id: i64, call: Call) -> Result<()> {
         match self.leases.get(id) {
-            Some((lease, _)) if lease.ttl == 0 && !self.revoke(lease).await? => {
+            Some((lease, _)) if lease.ttl == 0 && !self.revoke(lease, call.requester.author).await? => {
                 self.waiting.push_back(Work::Resume(id, call));
             }
             _ => self.add_reply(call, Effect::Partial, Ok(Response::Done(HeaderResponse::default()))),
@@ -120,37 +125,57 @@ impl Writer {
         Ok(())
     }
 
-    /// Deletes as many of a lease's keys as one revision can hold. Returns whether the lease is
-    /// gone. Otherwise it is stored as ended, so that any later writer deletes the remaining keys.
-    async fn revoke(&mut self, lease: Lease) -> Result<bool> {
-        let (mut keys, mut size) = (BTreeSet::new(), Size::default());
-        let revision = self.draft.head.revision + 1;
-        let mut add = |key: Bytes| {
-            size = size.with_key(&key, 2, 0);
-            Ok(!size.exceeds(Size::REQUEST_MAX) && keys.insert(key))
+    /// Ends a lease in the draft, and returns `true`, if one commit can delete its keys. Otherwise
+    /// it schedules a sweep. If the cell version has no sweeps, it deletes some keys instead, and
+    /// stores the lease as ended, so that any later writer deletes the rest.
+    async fn revoke(&mut self, lease: Lease, author: Option<UserNumber>) -> Result<bool> {
+        let (keys, has_sweeps) = (self.next_keys(lease.id, b"").await?, self.store.has_version_0_10());
+        let Step { keys, has_more } = match has_sweeps && self.store.step_room.keys < keys.len() {
+            true => Step { keys: Vec::new(), has_more: true },
+            false => self.step_of(&keys).await?,
         };
-        self.visit_keys(lease.id, &mut add).await?;
-        let snapshot = Snapshot { store: &self.store, time: None, overlays: &self.overlays(), reads: None };
-        let mut changes = Vec::with_capacity(keys.len());
-        let (reads, mut has_more) = (ReadBudget::default(), size.exceeds(Size::REQUEST_MAX));
-        for key in keys {
-            let previous = Previous::of(snapshot.get(&key).await?);
-            if reads.charge(ReadBudget::of_value(previous.bytes.unwrap_or(0))).is_err() {
-                has_more = true;
-                break;
-            }
-            changes.push(Change { revision, key, new: None, previous });
+        if has_more && has_sweeps {
+            self.sweeper = Some(Sweeper::new(SweptKeys::Lease(lease.id), author));
+            return Ok(false);
         }
-        self.draft.add(changes);
-
+        let revision = self.draft.head.revision + 1;
+        self.draft.add(
+            keys.into_iter().map(|(key, previous)| Change { revision, key, new: None, previous }).collect(),
+        );
         self.set_lease(lease.id, has_more.then_some(Lease { ttl: 0, ..lease }));
         Ok(!has_more)
+    }
+
+    /// The keys of a lease in ascending order, up to one more than a step can delete. Stored keys
+    /// before `from` are skipped.
+    pub(super) async fn next_keys(&self, lease: i64, from: &[u8]) -> Result<Vec<Bytes>> {
+        let (mut keys, keys_max) = (BTreeSet::new(), self.store.step_room.keys);
+        self.visit_keys(lease, from, &mut |key| Ok(keys.insert(key) && keys.len() <= keys_max)).await?;
+        Ok(keys.into_iter().collect())
+    }
+
+    /// As many of these keys as one commit can delete.
+    pub(super) async fn step_of(&self, keys: &[Bytes]) -> Result<Step> {
+        let (mut room, mut step) = (self.store.step_room, Step::default());
+        let snapshot = Snapshot { store: &self.store, time: None, overlays: &self.overlays(), reads: None };
+        for keys in keys.chunks(READS_AT_ONCE) {
+            // Concurrent reads share one confirmation of the leadership.
+            let reads: Vec<_> = keys.iter().map(|key| snapshot.get(key)).collect();
+            for (key, version) in keys.iter().zip(try_join_all(reads).await?) {
+                if !room.take(&version.clone().unwrap_or_default()) {
+                    return Ok(Step { has_more: true, ..step });
+                }
+                step.keys.push((key.clone(), Previous::of(version)));
+            }
+        }
+        Ok(step)
     }
 
     /// Passes each key of a lease to `visit`, in no particular order, until it returns `false`.
     async fn visit_keys(
         &self,
         lease: i64,
+        from: &[u8],
         visit: &mut (dyn FnMut(Bytes) -> Result<bool> + Send),
     ) -> Result<()> {
         let [older, newer] = self.overlays();
@@ -164,7 +189,7 @@ impl Writer {
             key => visit(key),
         };
         self.store
-            .visit((self.store.layout.log, rows::attachment_rows(lease)), None, usize::MAX, &mut stored)
+            .visit((self.store.layout.log, rows::attachment_rows(lease, from)), None, usize::MAX, &mut stored)
             .await
     }
 }

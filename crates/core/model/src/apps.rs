@@ -1,19 +1,24 @@
 //! App metadata in the catalog. See `crates/features/apps/README.md` for the execution model.
 
 mod event;
+mod idempotency;
 mod secrets;
 
 pub use event::{ChangedValue, EventKey, RowChange};
+pub use idempotency::{Provenance, RecordKey};
 pub use secrets::{Secret, Secrets};
 
-use crate::system_tables::{APP_CODE, APP_EVENTS, APP_RUN_EXPIRY, APP_RUNS, DEAD_LETTERS, MARKERS};
+use crate::system_tables::{
+    APP_CHANGED_VALUES, APP_CODE, APP_EVENTS, APP_RUN_EXPIRY, APP_RUNS, DEAD_LETTERS, MARKERS,
+};
 use crate::{Marker, RowOp, Schema, Slice, TableId, TxClock, WriteOp, row_hash};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 /// The system tables used by apps, in ascending order.
-pub const APP_TABLES: [TableId; 5] = [APP_EVENTS, APP_RUNS, APP_RUN_EXPIRY, DEAD_LETTERS, APP_CODE];
+pub const APP_TABLES: [TableId; 6] =
+    [APP_EVENTS, APP_RUNS, DEAD_LETTERS, APP_CODE, APP_RUN_EXPIRY, APP_CHANGED_VALUES];
 /// The key under which [`APP_CODE`] stores a copy of the [`AppState`].
 pub const STATE_KEY: &[u8] = b"apps";
 
@@ -137,6 +142,11 @@ impl App {
     /// The row hash that places the calls and events with this key.
     pub fn key_hash(&self, key: &[u8]) -> u32 {
         row_hash(self.key_table, key)
+    }
+
+    /// The table ID that [`App::key_hash`] uses.
+    pub fn key_table(&self) -> TableId {
+        self.key_table
     }
 
     /// All retained versions, oldest first.

@@ -67,6 +67,11 @@ system_tables! {
     /// The [losing writes](crate::LosingWrite) in log entries. The store adds them to the origin
     /// index instead of creating rows.
     LOSING_WRITES = 20,
+    /// Copies of the values that are too large for their trigger events.
+    APP_CHANGED_VALUES = 21,
+    /// The [records](crate::apps::RecordKey) of the app transactions that have written to a
+    /// replication group.
+    IDEMPOTENCY_RECORDS = 22,
     /// The large-value chunks for table 0. The chunk tables for other tables follow.
     FIRST_CHUNKS = 0x4000_0000,
     /// The first table of index entries. Index tables extend to the last reserved ID.

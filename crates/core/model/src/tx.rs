@@ -1,6 +1,7 @@
 //! The data model for writes: values, row operations and transactions.
 
 use crate::access::UserNumber;
+use crate::apps::Provenance;
 use crate::index::UniqueReservation;
 use crate::limits::TX_ID_DIGITS_MAX;
 use crate::patch::{Patch, PatchFault};
@@ -131,6 +132,12 @@ pub enum Expect {
     NotBefore(TxClock),
     /// Always satisfied. Marks the operation as a repair, which does not fire triggers.
     NoTriggers,
+    /// Always satisfied. On the first operation, marks a transaction that only deletes data, apart
+    /// from small records of its own, so that a full disk accepts it. Requires cell version 0.10.
+    Upkeep,
+    /// Always satisfied. Identifies the app transaction that makes this write, for the events of
+    /// the triggers that the write fires. Requires cell version 0.10.
+    CausedBy(Box<Provenance>),
 }
 
 impl Expect {
@@ -151,7 +158,8 @@ impl Expect {
             Expect::VersionNotIn(times) => !live || !times.contains(&time),
             Expect::NotAfter(limit) => time <= *limit,
             Expect::NotBefore(limit) => *limit <= time,
-            Expect::Reserved(_) | Expect::StandsFor(_) | Expect::NoTriggers => true,
+            Expect::Reserved(_) | Expect::StandsFor(_) | Expect::NoTriggers | Expect::Upkeep => true,
+            Expect::CausedBy(_) => true,
             // The caller must evaluate these preconditions, because they depend on the value's
             // expiry time and origin.
             Expect::Expired(_) | Expect::Precedes(_) => false,

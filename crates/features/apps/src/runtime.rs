@@ -4,13 +4,17 @@ mod admin;
 mod ages;
 mod attempt;
 mod calls;
+mod changed_values;
+mod concurrency;
 mod dead;
 mod dispatcher;
 mod draft;
 mod events;
 mod expiry;
 mod failures;
+mod idempotency;
 mod inspection;
+mod key_tables;
 mod old_code;
 mod peers;
 mod pools;
@@ -34,7 +38,7 @@ use skein_cell::{Cell, Next, ReadReply, RequestError, ScanRequest, ScanRow, Serv
 use skein_model::access::UserNumber;
 use skein_model::apps::App;
 use skein_model::system_tables::APP_CODE;
-use skein_model::{PatchFault, Refusal, RowOp, TableId, Transaction, TxClock, WriteOp};
+use skein_model::{Expect, PatchFault, Refusal, RowOp, TableId, Transaction, TxClock, WriteOp};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::sync::watch;
@@ -60,6 +64,7 @@ struct Runtime {
     pending_attempts: PendingAttempts,
     borrowed_workers: peers::BorrowedWorkers,
     lanes: calls::Lanes,
+    key_tables: key_tables::KeyTables,
     watchers: runs::RunWatchers,
     stats: stats::Stats,
     stopping: watch::Sender<bool>,
@@ -92,6 +97,7 @@ impl Apps {
             pending_attempts,
             borrowed_workers,
             lanes,
+            key_tables: Default::default(),
             watchers,
             stats,
             stopping,
@@ -174,6 +180,12 @@ impl Apps {
         self.0.cell.wall()
     }
 
+    /// The time from which a timer starts. Unlike [`Apps::now`], it is not behind the timestamps
+    /// that this peer has seen, against which the timer is measured.
+    fn timer_now(&self) -> TxClock {
+        self.0.cell.current_time()
+    }
+
     fn random_u128(&self) -> u128 {
         u128::from(self.0.cell.random_u64()) << 64 | u128::from(self.0.cell.random_u64())
     }
@@ -252,7 +264,8 @@ impl Apps {
                 .cell
                 .write(Transaction { id, id_from_client: false, condition: None, author, ops }, deadline)
         };
-        let is_read = |op: &&RowOp| !op.expect.is_empty() && !op.or_skip;
+        let is_condition = |expect: &Expect| !matches!(expect, Expect::CausedBy(_));
+        let is_read = |op: &&RowOp| op.expect.iter().any(is_condition) && !op.or_skip;
         let hold = |op: &RowOp| RowOp {
             expect: op.expect.clone(),
             ..RowOp::new(op.table, op.key.clone(), WriteOp::Hold)

@@ -9,6 +9,7 @@ mod clients;
 mod handlers;
 mod judge;
 mod operator;
+mod timers;
 
 use super::machine::Machine;
 use super::plan::{ClockErrors, Fault, Plan};
@@ -63,9 +64,10 @@ pub fn plan(seed: u64) -> Plan {
 /// simulation uses.
 pub(super) fn short_plan(seed: u64) -> Plan {
     let (mut plan, mut rng) = (Plan::draw(seed), Rng::new(seed).fork("apps", 0));
-    plan.faults = Fault::ALL.to_vec();
+    plan.faults = Fault::basic().collect();
     plan.faults.retain(|it| !matches!(it, Fault::Schema | Fault::Torn | Fault::OlderCopy | Fault::Move));
     plan.faults = rng.sample(&plan.faults, 5);
+    plan.faults.extend(Fault::extra(seed));
     if seed.is_multiple_of(2) {
         plan.faults.push(Fault::Move);
     }
@@ -88,6 +90,8 @@ struct Asked {
     answers: Vec<Option<Result<Called, AppError>>>,
     /// The number of requests that had been acknowledged when this request was first sent.
     after: usize,
+    /// The true time at which the request was first sent.
+    sent_millis: u64,
 }
 
 /// A record of the actions and observations of the clients and the operator.
@@ -100,6 +104,8 @@ struct Ledger {
     has_app: bool,
     /// Whether the deployment that adds the triggers has returned.
     has_triggers: bool,
+    /// Whether a deployment has changed the app's `table`.
+    has_changed_table: bool,
     /// The number of requests in progress.
     under_way: usize,
     /// What the operator is currently waiting for.

@@ -103,10 +103,13 @@ pub fn fingerprint(tx: &Transaction) -> u64 {
                 Expect::NotAfter(time) => (4, std::slice::from_ref(time)),
                 Expect::Expired(time) => (5, std::slice::from_ref(time)),
                 Expect::Precedes(_) => (6, &[][..]),
+                Expect::CausedBy(_) => continue,
                 // Exclude conditions that the server adds, because they may differ between retries.
-                Expect::Reserved(_) | Expect::NotBefore(_) | Expect::StandsFor(_) | Expect::NoTriggers => {
-                    continue;
-                }
+                Expect::Reserved(_)
+                | Expect::NotBefore(_)
+                | Expect::StandsFor(_)
+                | Expect::NoTriggers
+                | Expect::Upkeep => continue,
             };
             field(&[kind]);
             times.iter().for_each(|time| field(&time.0.to_le_bytes()));

@@ -1,9 +1,9 @@
 //! The row format for queued events, limited to the parts that cohorts use.
 
-use super::QueueId;
+use super::{Provenance, QueueId};
 use crate::anchor::place;
 use crate::binary;
-use crate::system_tables::APP_EVENTS;
+use crate::system_tables::{APP_CHANGED_VALUES, APP_EVENTS};
 use crate::{ContentType, RowOp, TableId, TxClock, Value, WriteOp, row_hash};
 use bytes::{Buf, BufMut, Bytes};
 use serde::{Deserialize, Serialize};
@@ -66,6 +66,12 @@ impl EventKey {
         place(table, key, self.hash)
     }
 
+    /// The key in [`APP_CHANGED_VALUES`] of a [large](ChangedValue::Large) value, given the first
+    /// key of its event. All triggers that one write fires share the row.
+    pub fn of_changed_value(&self) -> Bytes {
+        EventKey { queue: QueueId(0), since: TxClock::ZERO, ..*self }.in_table(APP_CHANGED_VALUES)
+    }
+
     /// The inverse of [`EventKey::in_table`].
     pub fn of_row(table: TableId, key: &[u8]) -> Option<EventKey> {
         let mut rest = key;
@@ -98,7 +104,8 @@ pub enum ChangedValue {
     Expired,
     /// The row has this value.
     Copied(Value),
-    /// The value is too large to copy. It is available in the row's history.
+    /// The value is too large for the event, and has [its own row](EventKey::of_changed_value).
+    /// Cell version 0.9 wrote no such row, and left the value in the table's history.
     Large,
 }
 
@@ -108,22 +115,34 @@ impl RowChange {
     /// The first byte of a trigger event, which a cohort writes. All other events start with a
     /// different byte.
     const TAG: u8 = 0;
+    /// Replaces [`RowChange::TAG`] if the change is followed by the provenance of its write.
+    const TAG_WITH_CAUSE: u8 = 1;
 
-    /// The key and value of the event in [`APP_EVENTS`]. `position` is the index of the write
-    /// within its transaction. `time` is later than all previous writes to the row, and no later
-    /// than this write.
-    pub fn event(&self, queue: QueueId, time: TxClock, position: usize) -> (Bytes, Value) {
+    /// The key of the event. `position` is the index of the write within its transaction. `time` is
+    /// later than all previous writes to the row, and no later than this write.
+    pub fn event_key(&self, queue: QueueId, time: TxClock, position: usize) -> EventKey {
         let hash = row_hash(self.table, &self.key);
-        let key = EventKey { queue, due: time, id: position as u64, hash, since: TxClock::ZERO };
-        // Writing to memory cannot fail.
-        let bytes = binary::encode_tagged(RowChange::TAG, self).into();
-        (key.in_table(APP_EVENTS), Value { content_type: ContentType::binary(), bytes })
+        EventKey { queue, due: time, id: position as u64, hash, since: TxClock::ZERO }
     }
 
-    /// Decodes the row change from an event's value. Returns `None` if the event is not a trigger
-    /// event.
-    pub fn of_event(value: &[u8]) -> Option<RowChange> {
-        postcard::from_bytes(value.strip_prefix(&[RowChange::TAG])?).ok()
+    /// The value of the event in [`APP_EVENTS`]. A `cause` requires cell version 0.10.
+    pub fn event_value(&self, cause: Option<Provenance>) -> Value {
+        let bytes = match cause {
+            None => binary::encode_tagged(RowChange::TAG, self),
+            Some(cause) => binary::encode_tagged(RowChange::TAG_WITH_CAUSE, &(self, cause)),
+        };
+        Value { content_type: ContentType::binary(), bytes: bytes.into() }
+    }
+
+    /// The inverse of [`RowChange::event_value`]. Returns `None` for any other event.
+    pub fn of_event_value(value: &[u8]) -> Option<(RowChange, Option<Provenance>)> {
+        match value.split_first()? {
+            (&RowChange::TAG, rest) => Some((postcard::from_bytes(rest).ok()?, None)),
+            (&RowChange::TAG_WITH_CAUSE, rest) => {
+                postcard::from_bytes(rest).ok().map(|(change, cause)| (change, Some(cause)))
+            }
+            _ => None,
+        }
     }
 }
 
@@ -134,11 +153,15 @@ mod tests {
     #[test]
     fn the_event_of_a_write_lies_with_its_row() {
         let change = RowChange { table: TableId(7), key: "apples".into(), value: ChangedValue::Expired };
-        let (key, value) = change.event(QueueId(3), TxClock(99), 2);
+        let key = change.event_key(QueueId(3), TxClock(99), 2).in_table(APP_EVENTS);
         let hash = row_hash(TableId(7), b"apples");
         let expected = EventKey { queue: QueueId(3), due: TxClock(99), id: 2, hash, since: TxClock::ZERO };
         assert_eq!(EventKey::of_row(APP_EVENTS, &key), Some(expected));
-        assert_eq!(RowChange::of_event(&value.bytes), Some(change));
+        assert_eq!(row_hash(APP_CHANGED_VALUES, &expected.of_changed_value()), hash);
+        for cause in [None, Some(Provenance { id: 1, seed: 2, began: TxClock(3), is_in_every_cell: true })] {
+            let value = change.event_value(cause);
+            assert_eq!(RowChange::of_event_value(&value.bytes), Some((change.clone(), cause)));
+        }
         let delayed = EventKey { since: TxClock(90), ..expected };
         assert_eq!(EventKey::of_row(APP_EVENTS, &delayed.in_table(APP_EVENTS)), Some(delayed));
     }

@@ -157,6 +157,9 @@ pub(crate) struct Report {
     sleep: Option<String>,
     call: Option<Box<Item>>,
     finish: bool,
+    #[serde(deserialize_with = "some_bounded")]
+    timers: Option<Vec<String>>,
+    wait: Option<Box<Wait>>,
     #[serde(deserialize_with = "even_null")]
     reply: Option<Box<RawValue>>,
     refuse: Option<u16>,
@@ -235,12 +238,46 @@ pub(crate) enum Request {
 /// A request that only a workflow may make.
 #[derive(Debug)]
 pub(crate) enum FlowQuestion {
-    Step(String, RetryOptions),
+    Step(String, RetryOptions, Option<Box<Wait>>),
     Done(Box<Item>),
     Fetch(Box<Item>),
     Sleep(String),
-    Call(Box<Item>),
+    Call(Box<Item>, Option<Box<Wait>>),
     Finish,
+    /// Starts sleeps that overlap other operations.
+    Timers(Vec<String>),
+    Wait(Box<Wait>),
+}
+
+impl FlowQuestion {
+    /// The other operations that may end first.
+    pub(crate) fn wait(&self) -> Option<&Wait> {
+        match self {
+            FlowQuestion::Step(.., wait) | FlowQuestion::Call(_, wait) => wait.as_deref(),
+            FlowQuestion::Wait(wait) => Some(wait),
+            _ => None,
+        }
+    }
+}
+
+/// The concurrent operations of a workflow. Calls and steps are named by their position in its
+/// history.
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub(crate) struct Wait {
+    /// When the first timer is due.
+    pub(crate) until: Option<u64>,
+    /// The calls that have started.
+    #[serde(deserialize_with = "bounded")]
+    pub(crate) calls: Vec<usize>,
+    /// When the step's HTTP requests are abandoned.
+    pub(crate) deadline: Option<u64>,
+    /// The step's first failed attempt.
+    pub(crate) resume: Option<usize>,
+}
+
+fn some_bounded<'de, D: Deserializer<'de>>(json: D) -> Result<Option<Vec<String>>, D::Error> {
+    bounded(json).map(Some)
 }
 
 fn even_null<'de, D: Deserializer<'de>>(json: D) -> Result<Option<Box<RawValue>>, D::Error> {
@@ -295,8 +332,10 @@ impl Report {
     fn questions(&self) -> usize {
         let items = [&self.get, &self.done, &self.fetch, &self.call].map(Option::is_some);
         let texts = [&self.id, &self.secret, &self.step, &self.sleep].map(Option::is_some);
+        let only_waits = self.wait.is_some() && self.step.is_none() && self.call.is_none();
         items
             .into_iter()
+            .chain([self.timers.is_some(), only_waits])
             .chain(texts)
             .chain([self.scan.is_some(), self.query.is_some(), self.finish])
             .filter(|it| *it)
@@ -316,11 +355,13 @@ impl Report {
     /// Takes the request or the result out of the report.
     pub(crate) fn request(&mut self) -> Request {
         let retry = self.retry.take().unwrap_or_default();
-        let flow = (self.step.take().map(|name| FlowQuestion::Step(name, retry)))
+        let flow = (self.step.take().map(|name| FlowQuestion::Step(name, retry, self.wait.take())))
             .or(self.done.take().map(FlowQuestion::Done))
             .or(self.fetch.take().map(FlowQuestion::Fetch))
             .or(self.sleep.take().map(FlowQuestion::Sleep))
-            .or(self.call.take().map(FlowQuestion::Call))
+            .or(self.call.take().map(|item| FlowQuestion::Call(item, self.wait.take())))
+            .or(self.timers.take().map(FlowQuestion::Timers))
+            .or(self.wait.take().map(FlowQuestion::Wait))
             .or(self.finish.then_some(FlowQuestion::Finish));
         let (detail, index) = (self.detail.take().unwrap_or_default(), self.index.take().map(clipped));
         let refusal = |status| AppError::Refused { status, detail: clipped(detail), index };

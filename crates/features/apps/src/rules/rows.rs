@@ -1,6 +1,7 @@
 //! The storage format of events and runs. `docs/format/` describes the layout of their rows.
 
 use super::error::AppError;
+use super::idempotency::{derive, of_transaction, placed};
 use super::protocol::{clipped_to, json};
 use super::retry::RetryPolicy;
 use bytes::Bytes;
@@ -11,15 +12,17 @@ use skein_api::apps::{StepInfo, WorkflowInfo};
 use skein_cell::RequestError;
 use skein_model::access::Caller;
 use skein_model::anchor::place;
-use skein_model::apps::{AppVersion, EventKey, RowChange};
+use skein_model::apps::{AppVersion, EventKey, Provenance, RowChange};
 use skein_model::system_tables::{APP_EVENTS, APP_RUN_EXPIRY, APP_RUNS};
 use skein_model::{ContentType, Expect, Patch, RowOp, TxClock, Value, WriteOp, binary};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The leading format byte of a postcard-encoded value. Zero denotes a [`RowChange`].
+/// The leading format byte of a postcard-encoded value. Zero and one denote a [`RowChange`].
 const FORMAT: u8 = 4;
+/// Replaces [`FORMAT`] for an event that is followed by its provenance. Requires cell version 0.10.
+const EVENT_WITH_PROVENANCE: u8 = 5;
 
 pub(crate) fn encode(value: &impl Serialize) -> Value {
     // Writing to memory cannot fail.
@@ -122,8 +125,9 @@ pub(crate) struct Event {
     pub(crate) depth: u8,
     /// The number of failed attempts since the event last made progress.
     pub(crate) attempts: u8,
-    /// The earliest time at which the event may run. For a delayed event, this is the due time in
-    /// its key; after a failed attempt, it is the end of the backoff.
+    /// When the event may run according to the peer that stored it, or zero if it need not wait.
+    /// For a delayed event, this is the due time in its key; after a failed attempt, it is the end
+    /// of the backoff. See [`remaining`](super::timers::remaining) for the actual time.
     pub(crate) not_before: TxClock,
     /// The error from the last attempt.
     pub(crate) error: String,
@@ -133,6 +137,10 @@ pub(crate) struct Event {
     pub(crate) retry: Option<RetryPolicy>,
     pub(crate) sender: Sender,
     pub(crate) flow: FlowState,
+    /// Set if another cell, or this cell after a restore, may create the same event under another
+    /// key.
+    #[serde(skip)]
+    pub(crate) provenance: Option<Provenance>,
 }
 
 /// The origin of an event. The default describes a trigger or a schedule.
@@ -163,6 +171,7 @@ impl Step {
         struct Response<'a> {
             #[serde(borrow, alias = "replies", alias = "base64")]
             value: Option<&'a RawValue>,
+            #[serde(alias = "cause")]
             error: Option<String>,
         }
         let Response { value, error } = serde_json::from_slice(&self.response).unwrap_or_default();
@@ -237,6 +246,7 @@ impl Event {
             retry: None,
             sender: Sender::default(),
             flow,
+            provenance: None,
         }
     }
 
@@ -248,15 +258,49 @@ impl Event {
 
     /// Decodes an event from the row version written at `time`.
     pub(crate) fn decode(key: EventKey, time: TxClock, value: &Value) -> Result<Event, AppError> {
-        match RowChange::of_event(&value.bytes) {
-            Some(change) => Ok(Event::of_change(key, change, time)),
-            None => decode(&value.bytes),
+        if let Some((change, cause)) = RowChange::of_event_value(&value.bytes) {
+            let provenance = cause.map(|cause| {
+                let write = derive(cause, &[&change.table.0.to_le_bytes(), &change.key]);
+                Provenance { id: placed(write.id, key.hash), ..write }
+            });
+            return Ok(Event { provenance, ..Event::of_change(key, change, time) });
         }
+        let Some(bytes) = value.bytes.strip_prefix(&[EVENT_WITH_PROVENANCE]) else {
+            return decode(&value.bytes);
+        };
+        let (event, provenance): (Event, _) = binary::decode(bytes).map_err(|_| unreadable())?;
+        Ok(Event { provenance: Some(provenance), ..event })
+    }
+
+    /// The value of the event's row, or of its dead letter.
+    pub(crate) fn value(&self) -> Value {
+        let Some(provenance) = self.provenance else { return encode(self) };
+        let bytes = binary::encode_tagged(EVENT_WITH_PROVENANCE, &(self, provenance)).into();
+        Value { content_type: ContentType::binary(), bytes }
     }
 
     /// The operation that stores the event.
     pub(crate) fn op(&self, key: EventKey) -> RowOp {
-        RowOp::new(APP_EVENTS, key.in_table(APP_EVENTS), WriteOp::Update(encode(self)))
+        RowOp::new(APP_EVENTS, key.in_table(APP_EVENTS), WriteOp::Update(self.value()))
+    }
+
+    /// The provenance of the transaction that handles the event, or of a workflow's step. `began`
+    /// is the length of the history at the step's first attempt.
+    pub(crate) fn transaction(&self, handler: (&str, &str), step: &str, began: usize) -> Provenance {
+        let own = self.provenance.unwrap_or_else(|| {
+            let (seed, is_tick) = (self.seed(), matches!(self.input, Input::Tick(_)));
+            let id = if is_tick {
+                number_of(&[&self.time.0.to_le_bytes()])
+            } else {
+                placed(seed, self.first.hash)
+            };
+            Provenance { id, seed, began: self.first.due, is_in_every_cell: is_tick }
+        });
+        of_transaction(own, handler, (step, self.steps_named(step, began)))
+    }
+
+    fn steps_named(&self, name: &str, before: usize) -> usize {
+        self.flow.steps.iter().take(before).filter(|it| it.name == name).count()
     }
 
     /// The delay that follows the last failed attempt.
@@ -312,16 +356,29 @@ impl Event {
     ///
     /// `endpoints` has the [`endpoint`] of each request in this attempt, ending with this request.
     /// Requests are numbered per endpoint, because a retry may skip some of them.
-    pub(crate) fn idempotency_key(&self, step: &str, endpoints: &[u128]) -> String {
-        let earlier = self.flow.steps.iter().filter(|it| it.name == step).count();
+    /// `began` is the length of the history at the step's first attempt.
+    pub(crate) fn idempotency_key(
+        &self,
+        handler: (&str, &str),
+        step: &str,
+        began: usize,
+        endpoints: &[u128],
+    ) -> String {
+        let event = self.provenance.map_or_else(|| self.seed(), |it| of_transaction(it, handler, ("", 0)).id);
+        let earlier = self.steps_named(step, began);
         let endpoint = endpoints.last().copied().unwrap_or_default();
         let request = endpoints.iter().filter(|it| **it == endpoint).count();
-        let id = number_of(&[&self.seed().to_le_bytes(), step.as_bytes(), &endpoint.to_le_bytes()]);
+        let id = number_of(&[&event.to_le_bytes(), step.as_bytes(), &endpoint.to_le_bytes()]);
         format!("{id:032x}-{earlier}-{request}")
     }
 
     pub(crate) fn seed(&self) -> u128 {
-        number_of(&[&self.first.prefix(), &self.first.hash.to_le_bytes()])
+        match self.provenance {
+            Some(provenance) => {
+                number_of(&[&provenance.seed.to_le_bytes(), &self.first.queue.0.to_le_bytes()])
+            }
+            None => number_of(&[&self.first.prefix(), &self.first.hash.to_le_bytes()]),
+        }
     }
 }
 
@@ -353,7 +410,7 @@ impl RunId {
     }
 
     pub(crate) fn at(number: u128, hash: u32) -> RunId {
-        RunId(number >> 32 << 32 | u128::from(hash))
+        RunId(placed(number, hash))
     }
 
     pub(crate) fn hash(self) -> u32 {
@@ -398,6 +455,22 @@ impl RunId {
     pub(crate) fn expire(self, now: TxClock, kept: Duration) -> RowOp {
         let key = [&later(now, kept).0.to_be_bytes()[..], &self.0.to_be_bytes()].concat();
         RowOp::new(APP_RUN_EXPIRY, place(APP_RUN_EXPIRY, key, self.hash()), WriteOp::Update(encode(&kept)))
+    }
+
+    /// Returns the operations that reserve this ID for a run under another hash, so that a peer
+    /// with another version of the app cannot execute the call a second time.
+    pub(crate) fn redirect(self, to: RunId, fingerprint: u64, now: TxClock) -> [RowOp; 2] {
+        [self.create(&Redirect { fingerprint, moved_to: to.hash() }), self.expire(now, RunPlace::KEPT)]
+    }
+
+    /// The run that this ID's head row stands for. See [`RunId::redirect`].
+    pub(crate) fn follow(self, head: &Value) -> RunId {
+        serde_json::from_slice(&head.bytes).map_or(self, |it: Redirect| RunId::at(self.0, it.moved_to))
+    }
+
+    fn create(self, head: &impl Serialize) -> RowOp {
+        let head = json(serde_json::to_vec(head).unwrap_or_default().into());
+        RowOp::new(APP_RUNS, self.key(&[]), WriteOp::Update(head))
     }
 
     /// Extracts the run ID from a key written by [`RunId::expire`].
@@ -465,6 +538,13 @@ pub(crate) struct RunHead {
     pub(crate) stopped: Option<String>,
 }
 
+/// A [`RunHead`] without events, which points to the same call's run under another hash.
+#[derive(Serialize, Deserialize)]
+struct Redirect {
+    fingerprint: u64,
+    moved_to: u32,
+}
+
 impl RunHead {
     pub(crate) fn decode(value: &Value) -> Result<RunHead, AppError> {
         serde_json::from_slice(&value.bytes).map_err(|_| unreadable())
@@ -488,9 +568,7 @@ impl RunPlace {
 
     /// Returns the operations that write the run's head row and schedule the run for deletion.
     pub(crate) fn begin(&self, head: RunHead, now: TxClock) -> [RowOp; 2] {
-        let head =
-            serde_json::to_vec(&RunHead { time: now.0, ends: self.ends.0, ..head }).unwrap_or_default();
-        let head = RowOp::new(APP_RUNS, self.run.key(&[]), WriteOp::Update(json(head.into())));
+        let head = self.run.create(&RunHead { time: now.0, ends: self.ends.0, ..head });
         [head, self.run.expire(now, between(now, self.ends))]
     }
 
@@ -541,7 +619,12 @@ mod tests {
     fn an_idempotency_key_survives_the_omission_of_requests_to_other_endpoints() {
         let event = Event::new(EventKey::default(), Input::Tick(None), None);
         let key = |urls: &[&str]| {
-            event.idempotency_key("pay", &Vec::from_iter(urls.iter().map(|url| endpoint("POST", url))))
+            event.idempotency_key(
+                ("", ""),
+                "pay",
+                0,
+                &Vec::from_iter(urls.iter().map(|url| endpoint("POST", url))),
+            )
         };
         assert_eq!(key(&["/create", "/charge?token=1"]), key(&["/charge?token=2"]));
         assert_ne!(key(&["/create"]), key(&["/charge"]));
@@ -555,7 +638,7 @@ mod tests {
             let (time, response, has_failed) = Default::default();
             let blank = Step { name: String::new(), time, response, has_failed };
             event.flow.steps.extend(finished.iter().map(|it| Step { name: it.to_string(), ..blank.clone() }));
-            event.idempotency_key(step, &[1])
+            event.idempotency_key(("", ""), step, finished.len(), &[1])
         };
         assert_eq!(key(&[], "pay"), key(&["now"], "pay"));
         assert_ne!(key(&[], "pay"), key(&[], "now"));

@@ -16,7 +16,7 @@ use skein_catalog::{CatalogError, Command, Refusal};
 use skein_cell::{Cell, Job, JobReport, JobResult, Next, Placement, RequestError, ScanRequest};
 use skein_model::apps::{App, AppChange, AppLimits, AppState, AppVersion, Code, Manifest, STATE_KEY};
 use skein_model::system_tables::{APP_CODE, APP_EVENTS};
-use skein_model::{ContentType, Expect, RowOp, Value, WriteOp, is_table_name, table_name_fault};
+use skein_model::{CellVersion, ContentType, Expect, RowOp, Value, WriteOp, is_table_name, table_name_fault};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
@@ -184,6 +184,9 @@ impl Apps {
         Box::pin(async move {
             self.refresh(step_deadline()).await?;
             let app = self.known_app(name)?;
+            if self.state().has(CellVersion::V0_10) {
+                self.save_key_table(&app).await?;
+            }
             cell.change_catalog(Command::Apps(AppChange::Remove(name.to_owned())), step_deadline()).await?;
             self.refresh(step_deadline()).await.map_err(unconfirmed)?;
             self.settled(cell).await?;
@@ -212,6 +215,16 @@ impl Apps {
         code: Option<Code>,
         manifest: Manifest,
     ) -> Result<Arc<App>, AdminError> {
+        if let Ok(before) = self.known_app(name)
+            && before.version.manifest.table != manifest.table
+        {
+            if !self.state().has(CellVersion::V0_10) {
+                let why =
+                    "an app's `table` can be changed only in cell version 0.10; run `skein upgrade finalize`";
+                return Err(AppError::Invalid(why.to_owned()).into());
+            }
+            self.save_key_table(&before).await?;
+        }
         let version = AppVersion { number, code, manifest, time: self.now() };
         let put = cell
             .change_catalog(Command::Apps(AppChange::Put(name.to_owned(), version.clone())), step_deadline())

@@ -97,6 +97,8 @@ pub(super) struct Scope {
     pub(super) app: Arc<App>,
     pub(super) version: Arc<AppVersion>,
     pub(super) user: Principal,
+    /// The catalog from which the permissions of `user` come.
+    user_state: Arc<CatalogState>,
     /// The timestamp of all reads, or `None` to read the current state.
     pub(super) snapshot: Option<TxClock>,
     pub(super) may_write: bool,
@@ -116,6 +118,7 @@ impl Scope {
         let user = state.access.of_app(name).ok_or_else(|| AppError::no_user(name))?;
         let version = app.version.clone();
         Ok(Scope {
+            user_state: state.clone(),
             state,
             app,
             version,
@@ -133,13 +136,23 @@ impl Scope {
     fn renew(&mut self, state: Arc<CatalogState>) -> Result<(), AppError> {
         if state.version != self.state.version {
             let app = state.apps.apps.get(&self.app.name).unwrap_or(&self.app).clone();
-            self.user = Scope::new(state, app, self.deadline)?.user;
+            Scope { user: self.user, user_state: self.user_state, .. } =
+                Scope::new(state, app, self.deadline)?;
         }
         Ok(())
     }
 
     pub(super) fn check(&self, action: Action<'_>) -> Result<(), Stop> {
-        self.user.check(&action).map_err(|why| failed(why.to_string()))
+        self.user.check(&action).map_err(|why| failed(why.to_string()))?;
+        let times = &self.user_state.additions.grant_times;
+        let Some(at) = self.snapshot.filter(|at| *at < times.floor_max(&self.user)) else { return Ok(()) };
+        if at < times.floor(&self.user, &action) {
+            let user = self.user.name();
+            let detail =
+                format!("user {user} needs the permission \"history\" to read at {at}, before its grant");
+            return Err(AppError::refused(403, detail).into());
+        }
+        Ok(())
     }
 
     fn table(&self, name: &str) -> Result<TableId, Stop> {
@@ -507,7 +520,8 @@ impl<'a> Attempt<'a> {
             for to in self.scope.recipients(&item.name)? {
                 self.draft.bytes += data.bytes.len() + key.as_ref().map_or(0, Bytes::len);
                 let sender = self.scope.sender_of(&item.name);
-                self.draft.emits.push(Emitted { to, key: key.clone(), due, data: data.clone(), sender });
+                let (key, data) = (key.clone(), data.clone());
+                self.draft.emits.push(Emitted { to, key, due, data, sender, provenance: None });
             }
             self.check_limits_soon()?;
         }

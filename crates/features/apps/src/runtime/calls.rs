@@ -8,6 +8,7 @@ use super::Apps;
 use super::attempt::{Attempt, Scope, Stop};
 use super::draft::{Draft, Emitted};
 use crate::rules::error::AppError;
+use crate::rules::idempotency::Output;
 use crate::rules::manifest::{Listener, addressed, check_callable};
 use crate::rules::protocol::{Call, check_data};
 use crate::rules::rows::{Due, Ending, RunHead, RunId, RunPlace, Sender, encode, later, number_of};
@@ -17,7 +18,7 @@ use futures_util::future::BoxFuture;
 use serde::{Deserialize, Serialize};
 use skein_cell::RequestError;
 use skein_model::access::{Caller, UserNumber};
-use skein_model::apps::App;
+use skein_model::apps::{App, Provenance};
 use skein_model::planted::{self, Bug};
 use skein_model::system_tables::APP_RUNS;
 use skein_model::{Expect, RowOp, TxClock, TxId, Value, locked};
@@ -138,10 +139,24 @@ impl RoutedCall {
         }
     }
 
-    /// Returns the response for a call whose run already exists, given the run's head row.
-    fn repeats(&self, head: &Value) -> Result<Called, AppError> {
+    /// Returns the response for a call that already has a run, given that run's head row.
+    fn repeats(&self, run: RunId, head: &Value) -> Result<Called, AppError> {
         let is_same = RunHead::decode(head)?.fingerprint == self.head(0).fingerprint;
-        if is_same { Ok(Called::Began(self.run)) } else { Err(AppError::IdReused) }
+        if is_same { Ok(Called::Began(run.follow(head))) } else { Err(AppError::IdReused) }
+    }
+
+    /// Identifies a call with a transaction ID in every cell, whatever the app's table is.
+    fn provenance(&self) -> Option<Provenance> {
+        self.request.id.as_ref()?;
+        let (number, fingerprint) = (self.run.0 >> 32, self.head(0).fingerprint);
+        let key = self.request.key.as_deref().unwrap_or_default();
+        let id = number_of(&[&number.to_le_bytes(), key, &fingerprint.to_le_bytes()]);
+        Some(Provenance { id, seed: self.seed, began: self.time, is_in_every_cell: false })
+    }
+
+    /// The operations that point the other `runs` of [`Apps::possible_runs`] to this call's run.
+    fn redirects(&self, runs: &[RunId], now: TxClock) -> impl Iterator<Item = [RowOp; 2]> {
+        runs[1..].iter().map(move |other| other.redirect(self.run, self.head(0).fingerprint, now))
     }
 }
 
@@ -311,6 +326,16 @@ impl Apps {
         responded.await.unwrap_or_else(|_| Err(AppError::Unknown("the peer is stopping".to_owned())))
     }
 
+    /// The ID of a call's run, followed by those that it has if an earlier attempt was made before
+    /// or after the app's table changed.
+    async fn possible_runs(&self, app: &App, call: &RoutedCall) -> Result<Vec<RunId>, AppError> {
+        let mut runs = vec![call.run];
+        if let CallRequest { id: Some(_), key: Some(key), .. } = &call.request {
+            runs.extend(self.other_runs(app, call.run, key).await?);
+        }
+        Ok(runs)
+    }
+
     async fn enqueue(
         &self,
         app: &Arc<App>,
@@ -333,12 +358,14 @@ impl Apps {
                 <= self.0.stats.waiting(run.hash(), it.queue)
         };
         let full = listeners.iter().find(is_full).map(|it| it.app.version.manifest.limits.waiting_events);
+        let runs = self.possible_runs(app, call).await?;
         if full.is_none() {
             let now = self.now();
             let ends = later(due.map_or(now, |due| due.time(now)), RunPlace::KEPT);
             let root = has_record.then(|| RunPlace::root(run, ends, app.version.manifest.limits.run_events));
             let mut ops = Vec::new();
-            if let Some([head, expiry]) = root.as_ref().map(|it| it.begin(call.head(listeners.len()), now)) {
+            let begin = root.as_ref().map(|it| it.begin(call.head(listeners.len()), now));
+            for [head, expiry] in begin.into_iter().chain(call.redirects(&runs, now)) {
                 ops.extend([RowOp { expect: vec![Expect::Absent], ..head }, expiry]);
             }
             let sender = Sender {
@@ -346,25 +373,31 @@ impl Apps {
                 caller: caller.clone(),
                 is_synchronous: call.request.mode == CallMode::Now && listeners.len() == 1,
             };
+            let provenance = call.provenance().filter(|_| self.keeps_records());
             let emits = listeners.into_iter().map(|to| Emitted {
                 to,
                 key: key.clone(),
                 due,
                 data: data.clone(),
                 sender: sender.clone(),
+                provenance,
             });
             ops.extend(self.event_ops(emits.collect(), root.as_ref().map(|root| (root, 0)), 0, run.hash()));
             if self.commit(ops, None, deadline).await?.is_ok() {
                 return Ok(if has_record { Called::Began(run) } else { Called::Queued });
             }
         }
-        match (self.read(APP_RUNS, run.key(&[]), None, deadline).await?.value, full) {
-            (Some(head), _) => call.repeats(&head),
-            (None, Some(limit)) => Err(AppError::QueueFull(format!(
+        for run in runs {
+            if let Some(head) = self.read(APP_RUNS, run.key(&[]), None, deadline).await?.value {
+                return call.repeats(run, &head);
+            }
+        }
+        match full {
+            Some(limit) => Err(AppError::QueueFull(format!(
                 "the app's limit of {limit} queued events for {}@{name} has been reached in this cohort",
                 app.name
             ))),
-            (None, None) => {
+            None => {
                 Err(RequestError::Unreachable { detail: "not all cohorts responded in time".into() }.into())
             }
         }
@@ -518,16 +551,22 @@ impl Apps {
         (scope.home, scope.may_write) = (key.as_ref().map(|_| call.run.hash()), *mode == CallMode::Now);
         scope.snapshot = if let CallMode::Read(Some(time)) = mode { Some(*time) } else { snapshot };
         let mut attempt = Attempt::new(self, scope, &turn.draft);
+        let runs = self.possible_runs(&attempt.scope.app, call).await?;
         if call.is_guarded()
-            && let Some(head) = attempt.read(&(APP_RUNS, call.run.key(&[]))).await?
+            && let Some((run, head)) = attempt.find_run(&runs).await?
         {
-            return Ok(call.repeats(&head));
+            return Ok(call.repeats(run, &head));
         }
+        let precedents = match call.provenance().filter(|_| self.keeps_records()) {
+            Some(provenance) => Some(self.call_precedents(provenance, (app, name), deadline).await?),
+            None => None,
+        };
         let ran = match pending.refusal.clone() {
+            _ if precedents.as_ref().is_some_and(|it| it.record().is_some()) => Ok(()),
             Some(refusal) => Err(refusal.into()),
             None => self.run_call(&mut attempt, call, deadline).await,
         };
-        let ending: Ending = match ran {
+        let mut ending: Ending = match ran {
             Ok(()) => Ok(std::mem::take(&mut attempt.replies)),
             Err(Stop::Died(why)) if pending.has_killed => Err(AppError::Failed(why)),
             Err(Stop::Error(error))
@@ -544,16 +583,24 @@ impl Apps {
             Err(stop) => return Err(stop),
         };
         let (mut draft, scope) = attempt.into_parts();
-        if ending.is_err() {
-            draft.discard_effects();
+        // Keep the reads of the runs, which deduplication may discard.
+        let heads = Vec::from_iter(draft.reads.extract_if(.., |(table, _), _| *table == APP_RUNS));
+        match &mut ending {
+            Ok(replies) => {
+                let mut output = Output { replies: std::mem::take(replies), value: None };
+                self.deduplicate(precedents.as_ref(), &[], (&mut draft, &mut output), deadline).await?;
+                *replies = output.replies;
+            }
+            Err(_) => draft.discard_effects(),
         }
+        draft.reads.extend(heads);
         if !turn.calls.is_empty()
             && (SHARED_BYTES_MAX < draft.bytes || turn.draft.is_hidden_by(&draft, &scope.state))
         {
             return Err(Stop::Again);
         }
         (turn.has_effects, turn.author) = (turn.has_effects || draft.has_effects(), scope.user.author());
-        let answer = self.record(call, ending, &scope, &mut draft, &mut turn.own_ops);
+        let answer = self.record((call, &runs), ending, &scope, &mut draft, &mut turn.own_ops);
         turn.draft.absorb(draft);
         Ok(answer)
     }
@@ -593,7 +640,7 @@ impl Apps {
     /// Adds a call's events to its transaction, along with the run's rows if needed.
     fn record(
         &self,
-        call: &RoutedCall,
+        (call, runs): (&RoutedCall, &[RunId]),
         ending: Ending,
         scope: &Scope,
         draft: &mut Draft,
@@ -612,9 +659,12 @@ impl Apps {
                 (self.now(), if has_id || has_events { RunPlace::KEPT } else { FORWARDED_KEPT });
             let root = RunPlace::root(call.run, later(now, kept), scope.version.manifest.limits.run_events);
             let (place, emits) = (root.child(0), std::mem::take(&mut draft.emits));
-            let [head, expiry] = root.begin(call.head(1 + emits.len()), now);
-            draft.write(head);
-            ops.extend([expiry, place.end(&ending)]);
+            let begin = root.begin(call.head(1 + emits.len()), now);
+            for [head, expiry] in [begin].into_iter().chain(call.redirects(runs, now)) {
+                draft.write(head);
+                ops.push(expiry);
+            }
+            ops.push(place.end(&ending));
             ops.extend(self.event_ops(emits, Some((&place, 0)), 1, call.run.hash()));
         }
         if has_events { Ok(Called::Began(call.run)) } else { ending.map(Called::Replied) }

@@ -3,15 +3,15 @@
 
 use super::{Apps, step_deadline, with_prefix};
 use crate::rules::error::AppError;
-use crate::rules::rows::{Event, decode};
+use crate::rules::rows::Event;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use serde::{Deserialize, Serialize};
 use skein_api::apps::DeadEvent;
 use skein_cell::{ScanRequest, ScanRow};
 use skein_model::apps::{App, ChangedValue, EventKey, RowChange};
-use skein_model::system_tables::DEAD_LETTERS;
-use skein_model::{Expect, RowOp, TxClock, WriteOp, row_hash};
+use skein_model::system_tables::{APP_CHANGED_VALUES, DEAD_LETTERS};
+use skein_model::{CellVersion, ContentType, Expect, RowOp, TxClock, Value, WriteOp, row_hash};
 
 /// The page size, in rows and bytes.
 const PAGE: (usize, usize) = (1000, 4 << 20);
@@ -30,7 +30,8 @@ fn id_of(row: &ScanRow) -> String {
 }
 
 fn event_of(row: &ScanRow) -> Result<Event, AppError> {
-    decode(row.value.as_ref().map_or(&[][..], |value| &value.bytes))
+    let empty = Value { content_type: ContentType::binary(), bytes: Bytes::new() };
+    Event::decode(EventKey::default(), row.time, row.value.as_ref().unwrap_or(&empty))
 }
 
 impl Apps {
@@ -153,14 +154,19 @@ impl Apps {
             let event = |ScanRow { key, time, value, .. }| {
                 let (id, hash) = (self.0.cell.random_u64(), row_hash(table, &key));
                 let first = EventKey { queue, due, id, hash, since: due };
-                let value =
-                    value.filter(|it: &skein_model::Value| it.bytes.len() <= RowChange::COPIED_BYTES_MAX);
-                let change =
-                    RowChange { table, key, value: value.map_or(ChangedValue::Large, ChangedValue::Copied) };
-                Event::of_change(first, change, time).op(first)
+                let (value, copy) = match value {
+                    Some(value) if value.bytes.len() <= RowChange::COPIED_BYTES_MAX => {
+                        (ChangedValue::Copied(value), None)
+                    }
+                    large => (ChangedValue::Large, large.filter(|_| state.has(CellVersion::V0_10))),
+                };
+                let copy = copy
+                    .map(|it| RowOp::new(APP_CHANGED_VALUES, first.of_changed_value(), WriteOp::Update(it)));
+                [Event::of_change(first, RowChange { table, key, value }, time).op(first)]
+                    .into_iter()
+                    .chain(copy)
             };
-            let ops: Vec<RowOp> = rows.into_iter().map(event).collect();
-            let rows = ops.len();
+            let (rows, ops) = (rows.len(), rows.into_iter().flat_map(event).collect());
             if 0 < rows && self.commit(ops, None, step_deadline()).await?.is_err() {
                 return Err(AppError::TimedOut("not all cohorts responded in time".to_owned()));
             }

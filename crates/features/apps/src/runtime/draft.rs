@@ -11,7 +11,7 @@ use crate::rules::rows::{Due, Event, Input, RunPlace, Sender};
 use bytes::Bytes;
 use futures_util::future::{TryFutureExt as _, try_join_all};
 use skein_catalog::CatalogState;
-use skein_model::apps::EventKey;
+use skein_model::apps::{EventKey, Provenance};
 use skein_model::index::{Index, IndexKey};
 use skein_model::planted::{self, Bug};
 use skein_model::{Expect, RowOp, TableId, TxClock, Value, WriteOp};
@@ -32,6 +32,7 @@ pub(super) struct Emitted {
     pub(super) due: Option<Due>,
     pub(super) data: Value,
     pub(super) sender: Sender,
+    pub(super) provenance: Option<Provenance>,
 }
 
 #[derive(Debug, Default)]
@@ -135,8 +136,9 @@ impl Draft {
     pub(super) fn into_ops(mut self) -> Vec<RowOp> {
         let expect = |(time, is_live): Seen| vec![Expect::unchanged(is_live.then_some(time))];
         let mut ops = Vec::with_capacity(self.writes.len() + self.reads.len());
-        for (row, op) in self.writes {
-            ops.push(RowOp { expect: self.reads.remove(&row).map(expect).unwrap_or_default(), ..op });
+        for (row, mut op) in self.writes {
+            op.expect.extend(self.reads.remove(&row).into_iter().flat_map(expect));
+            ops.push(op);
         }
         let holds = self.reads.into_iter().filter(|_| !planted::is(Bug::LostHold));
         ops.extend(holds.map(|((table, key), seen)| RowOp {
@@ -185,16 +187,19 @@ impl Apps {
         depth: u8,
         home: u32,
     ) -> Vec<RowOp> {
-        let (now, first_id) = (self.now(), self.0.cell.random_u64() >> 1);
-        let op = |(number, Emitted { to, key, due, data, sender }): (u32, Emitted)| {
+        let (wall, first_id) = (self.now(), self.0.cell.random_u64() >> 1);
+        let op = |(number, Emitted { to, key, due, data, sender, provenance }): (u32, Emitted)| {
             let hash = key.as_ref().map_or_else(|| self.beside(home), |key| to.app.key_hash(key));
+            let now = if let Some(Due::After(_)) = due { self.timer_now() } else { wall };
             let since = if matches!(due, Some(Due::At(time)) if now < time) { TxClock::ZERO } else { now };
+            // Keep an absolute time that has passed, because this peer's clock may be ahead.
+            let asked = if let Some(Due::At(time)) = due { time } else { TxClock::ZERO };
             let due = due.map_or(now, |due| due.time(now));
-            let not_before = if now < due { due } else { TxClock::ZERO };
+            let not_before = if now < due { due } else { asked };
             let first = EventKey { queue: to.queue, due, id: first_id + u64::from(number), hash, since };
             let place = parent.map(|(place, earlier)| place.child(earlier + number));
-            let event =
-                Event { place, depth, not_before, sender, ..Event::new(first, Input::Data(data), key) };
+            let event = Event::new(first, Input::Data(data), key);
+            let event = Event { place, depth, not_before, sender, provenance, ..event };
             if planted::is(Bug::PeerDueTime) && due <= now {
                 // Planted bug: behave as if the call came through a peer whose clock is up to a
                 // second behind.

@@ -5,15 +5,18 @@
 
 use super::attempt::{Attempt, Scope, Stop};
 use super::draft::{Draft, Emitted};
+use super::idempotency::Precedents;
 use super::workflow::{Fetches, Position, diverged};
 use super::{Apps, step_deadline};
 use crate::rules::error::{AppError, split_stack};
+use crate::rules::idempotency::Output;
 use crate::rules::protocol::{Call, Object, array, json};
 use crate::rules::queue::Handled;
 use crate::rules::retry::Cause;
-use crate::rules::rows::{Ending, Event, Input, RunHead, RunId, RunPlace, encode, later};
+use crate::rules::rows::{Ending, Event, Input, RunHead, RunId, RunPlace, later};
 use crate::rules::schedule::Schedule;
 use crate::rules::stranded::TOLERANCE;
+use crate::rules::timers::{Wait, remaining};
 use crate::workers::{Lease, Pool, Waiter};
 use bytes::Bytes;
 use skein_cell::RequestError;
@@ -31,6 +34,9 @@ use tokio::time::{Instant, sleep, timeout};
 const YIELD: Duration = Duration::from_millis(100);
 /// The retry delay when the cell cannot serve an event.
 const PAUSE: Duration = Duration::from_millis(300);
+/// How often a waiting event is read while its cohort's clock is ahead of the wall clock. Such a
+/// clock advances only while it is used.
+const POLL: Duration = Duration::from_secs(1);
 /// After this many conflicts, an event yields to other events.
 const CONFLICTS_MAX: u32 = 8;
 /// How long an event waits for a worker before the runtime rechecks whether the event still needs
@@ -45,6 +51,8 @@ pub(super) struct StoredEvent {
     pub(super) key: EventKey,
     /// The timestamp of the row's version.
     pub(super) time: TxClock,
+    /// The cohort's timestamp when the row was last read or written.
+    pub(super) read_time: TxClock,
     pub(super) event: Event,
 }
 
@@ -92,6 +100,8 @@ struct Carried {
     has_only_read: bool,
     /// Whether the next attempt reads a snapshot, so that frequently written rows cannot starve it.
     wants_snapshot: bool,
+    /// Whether the handler has failed to repeat a transaction that has an idempotency record.
+    cannot_repeat: bool,
 }
 
 impl Apps {
@@ -150,6 +160,7 @@ impl Apps {
                     return Ok(Some(StoredEvent {
                         key,
                         time: read.time,
+                        read_time: read.read_time,
                         event: Event::decode(key, read.time, &value)?,
                     }));
                 }
@@ -164,20 +175,14 @@ impl Apps {
         EventKey { due: later(now, delay), id: self.0.cell.random_u64(), since: now, ..old }
     }
 
-    /// Makes a [stranded](crate::rules::stranded) event due now. A stranded tick is instead
-    /// replaced with the next tick according to the current clock. Returns false if the step must
-    /// be retried.
+    /// Makes a [stranded](crate::rules::stranded) event due now. A tick still waits for the
+    /// cohort's timestamp, which never goes back, so that no tick is repeated. Returns false if the
+    /// step must be retried.
     pub(super) async fn release(&self, key: EventKey, written: TxClock) -> Result<bool, AppError> {
         let Some(stored) = self.read_event(key, written).await? else { return Ok(true) };
-        let (now, owner) = (self.now(), self.owner(key.queue).await?);
-        let replacement = match (&stored.event.input, owner) {
-            (Input::Tick(Some(version)), Some(Owner { app, name })) => {
-                self.next_tick(&app, &name, *version, now)
-            }
-            _ => None,
-        };
-        let event = Event { not_before: TxClock::ZERO, ..stored.event.clone() };
-        let replacement = replacement.unwrap_or_else(|| event.op(key.placeholder()));
+        let is_tick = matches!(stored.event.input, Input::Tick(Some(_)));
+        let not_before = if is_tick { stored.event.not_before } else { TxClock::ZERO };
+        let replacement = Event { not_before, ..stored.event.clone() }.op(key.placeholder());
         Ok(self.commit(vec![stored.deletion(), replacement], None, step_deadline()).await?.is_ok())
     }
 
@@ -235,24 +240,15 @@ impl Apps {
             return Ok(Handled::Gone);
         };
         let Some(mut stored) = self.read_event(key, written).await? else { return Ok(Handled::Gone) };
-        let (now, not_before) = (self.now(), std::mem::take(&mut stored.event.not_before));
-        if now < not_before && not_before == key.due {
+        if self.now() < key.due && stored.event.not_before == key.due {
             return Ok(Handled::NotDue);
         }
         if self.is_obsolete(&owner, &mut stored.event).await? {
             self.commit(vec![stored.deletion()], None, step_deadline()).await?.map_err(|_| Stop::Again)?;
             return Ok(Handled::Gone);
         }
-        // Wait for the retry delay to end, unless there is new code to run or the remaining time
-        // exceeds the full delay. The latter means that the clock has been set back since the
-        // failure.
-        let keeps_code = stored.event.flow.version.as_ref().is_some_and(|it| it.code.is_some());
-        let is_redeployed = !keeps_code
-            && stored.event.attempts != 0
-            && stored.event.failed_version < owner.app.version.number;
-        if !is_redeployed && now < not_before && not_before <= later(now, stored.event.backoff() + TOLERANCE)
-        {
-            return Ok(Handled::Later(not_before));
+        if let Some(handled) = self.hold_back(&owner, &mut stored).await? {
+            return Ok(handled);
         }
         if stored.event.flow.awaits.is_some() {
             drop(held);
@@ -260,7 +256,7 @@ impl Apps {
             return self.await_callee(&owner, stored).await;
         }
         let (nothing, mut began) = (Draft::default(), Instant::now());
-        let (mut position, mut cause) = (None, Cause::default());
+        let (mut position, mut cause) = (None::<Position>, Cause::default());
         let ran = async {
             self.check_caller(stored.event.sender.caller.as_ref()).await?;
             let mut scope = self.scope_of(&owner, &stored.event)?;
@@ -272,28 +268,38 @@ impl Apps {
             if std::mem::take(&mut carried.wants_snapshot) {
                 scope.snapshot = self.snapshot(step_deadline()).await;
             }
+            let is_workflow = scope.version.manifest.handlers[&owner.name].is_workflow;
+            let precedents = match is_workflow {
+                true => None,
+                false => self.event_precedents(&owner, &stored.event, ("", 0)).await?,
+            };
             let call = self.call_for(&owner, &scope, std::slice::from_ref(&stored)).await?;
             (began, scope.deadline) = (Instant::now(), Instant::now() + time_allowed(&scope));
             let mut attempt = Attempt::new(self, scope, &nothing);
-            let ran = match attempt.scope.version.manifest.handlers[&owner.name].is_workflow {
-                true => {
-                    let (position, fetches) = (position.insert(Position::default()), &mut carried.fetches);
-                    self.run_workflow(&owner, &mut attempt, (lease, call), position, &mut stored, fetches)
-                        .await
-                }
-                false => attempt.run(lease, call).await.map(|()| None),
+            let cannot_repeat = std::mem::take(&mut carried.cannot_repeat);
+            let ran = if is_workflow {
+                let (position, fetches) =
+                    (position.insert(Position::new(cannot_repeat)), &mut carried.fetches);
+                self.run_workflow(&owner, &mut attempt, (lease, call), position, &mut stored, fetches).await
+            } else if precedents.as_ref().is_some_and(|it| it.replace_handler(cannot_repeat)) {
+                lease.release();
+                Ok(None)
+            } else {
+                attempt.run(lease, call).await.map(|()| None)
             };
+            let step = position.as_ref().and_then(|it| it.open.as_ref()?.precedents.as_ref());
+            let is_repeated = precedents.as_ref().or(step).and_then(Precedents::record).is_some();
             let ran = ran.map_err(|stop| attempt.redact_error(stop));
             (carried.has_waited, cause) = (carried.fetches.take_news(), attempt.cause);
             carried.has_only_read = ran.is_err() || !attempt.draft.has_effects();
             match ran {
                 Ok(Some(handled)) => Ok(Ok(handled)),
                 Ok(None) => {
-                    let replies = [
-                        std::mem::take(&mut stored.event.flow.replies),
-                        std::mem::take(&mut attempt.replies),
-                    ];
-                    let (draft, scope) = attempt.into_parts();
+                    let mut output = Output { replies: std::mem::take(&mut attempt.replies), value: None };
+                    let (mut draft, scope) = attempt.into_parts();
+                    self.deduplicate(precedents.as_ref(), &[], (&mut draft, &mut output), step_deadline())
+                        .await?;
+                    let replies = [std::mem::take(&mut stored.event.flow.replies), output.replies];
                     self.commit_event(
                         &owner,
                         &mut stored,
@@ -315,6 +321,16 @@ impl Apps {
                         && attempt.scope.snapshot.is_none()
                         && !self.is_consistent(&attempt.draft, step_deadline()).await? =>
                 {
+                    Err(Stop::Again)
+                }
+                // The handler has seen its own earlier writes. The first outcome stands.
+                Err(Stop::Error(error)) if is_repeated && !error.passes() && cause != Cause::Worker => {
+                    let line = format!(
+                        "a transaction has already written to a replication group, but its other writes could \
+                         not be repeated after the restore: {error}"
+                    );
+                    self.0.stats.log(self, &owner.app.name, &owner.name, vec![line]);
+                    carried.cannot_repeat = true;
                     Err(Stop::Again)
                 }
                 Err(stop) => Err(stop),
@@ -342,6 +358,31 @@ impl Apps {
         let handled = self.fail_event(&owner, &mut stored, &error, cause, position).await?;
         self.0.stats.ended(self, &owner.app, &owner.name, began.elapsed(), Some(&error));
         Ok(handled)
+    }
+
+    /// Returns the event's outcome if it must not run now.
+    async fn hold_back(&self, owner: &Owner, stored: &mut StoredEvent) -> Result<Option<Handled>, Stop> {
+        let StoredEvent { key, time, read_time, event } = &*stored;
+        // New code ends a retry delay.
+        let keeps_code = event.flow.version.as_ref().is_some_and(|it| it.code.is_some());
+        let is_redeployed =
+            !keeps_code && event.attempts != 0 && event.failed_version < owner.app.version.number;
+        let (wait, now) = (remaining(*key, event, *time, *read_time).filter(|_| !is_redeployed), self.now());
+        let is_cohort_ahead = later(now, TOLERANCE) < *read_time;
+        stored.event.not_before = TxClock::ZERO;
+        Ok(match (wait, self.check_restored(stored)) {
+            (Some(Wait::InLane(rest)), _) => {
+                Some(Handled::Later(later(now, if is_cohort_ahead { rest.min(POLL) } else { rest })))
+            }
+            (Some(Wait::Postponed(rest)), _) => {
+                self.commit_event(owner, stored, None, EventOutcome::Delay(rest)).await?;
+                Some(Handled::Gone)
+            }
+            (None, Err(error)) => Some(self.fail_event(owner, stored, &error, Cause::default(), None).await?),
+            (None, Ok(())) => {
+                self.follows_other_lane(&owner.app, stored).await?.then(|| Handled::Later(later(now, YIELD)))
+            }
+        })
     }
 
     /// Waits for a worker. Returns `None` on timeout, or as soon as the app's version changes.
@@ -385,6 +426,7 @@ impl Apps {
         let pool = self.pool(&owner.app.name, Some(&owner.app.version));
         let lease = self.await_worker(&owner.app, &pool).await.ok_or(Stop::Again)?.map_err(Stop::Died)?;
         let (mut events, began) = (Vec::with_capacity(keys.len()), Instant::now());
+        let mut precedents = Vec::new();
         for key in keys {
             let Some(stored) = self.read_event(*key, written).await? else { continue };
             let is_small =
@@ -392,6 +434,11 @@ impl Apps {
             if !is_small || stored.event.attempts != 0 || stored.event.flow.version.is_some() {
                 return Ok(false);
             }
+            let found = self.event_precedents(&owner, &stored.event, ("", 0)).await?;
+            if self.check_restored(&stored).is_err() || found.as_ref().is_some_and(|it| !it.is_empty()) {
+                return Ok(false);
+            }
+            precedents.extend(found);
             events.push(stored);
         }
         let Some(first) = events.first() else { return Ok(true) };
@@ -403,10 +450,13 @@ impl Apps {
         scope.deadline = Instant::now() + time_allowed(&scope);
         let mut attempt = Attempt::new(self, scope, &nothing);
         attempt.run(lease, call).await?;
-        let (draft, scope) = attempt.into_parts();
+        let (mut draft, scope) = attempt.into_parts();
         if draft.needs_snapshot() {
             return Ok(false);
         }
+        let rest = precedents.get(1..).unwrap_or_default();
+        self.deduplicate(precedents.first(), rest, (&mut draft, &mut Output::default()), step_deadline())
+            .await?;
         let others = events[1..].iter().map(StoredEvent::deletion).collect();
         self.commit_event_with(
             &owner,
@@ -427,7 +477,7 @@ impl Apps {
         let takes_lists = scope.version.manifest.handlers[&owner.name].batch.is_some();
         for StoredEvent { event, .. } in events {
             if let Input::Change(change) = &event.input {
-                changes.push(self.show_change(scope, change, event.time).await?);
+                changes.push(self.show_change(scope, event, change).await?);
             }
         }
         let data = match &event.input {
@@ -441,28 +491,20 @@ impl Apps {
         Ok(Call { handler, key, caller, time: event.time, seed: event.seed(), data, ahead: None })
     }
 
-    async fn show_change(&self, scope: &Scope, change: &RowChange, time: TxClock) -> Result<Bytes, Stop> {
+    async fn show_change(&self, scope: &Scope, event: &Event, change: &RowChange) -> Result<Bytes, Stop> {
         let RowChange { table, key, value } = change;
         scope.check(Action::Get(TableRef::Table(*table), key))?;
         scope.audit_read(*table, &key.escape_ascii());
         let name = scope.state.schema.name_of(*table).map_or_else(|| table.to_string(), str::to_owned);
-        let shown = Object::new().with("table", &name).key(Some(key)).with("time", &time.0);
+        let shown = Object::new().with("table", &name).key(Some(key)).with("time", &event.time.0);
         let shown = match value {
             ChangedValue::Copied(value) => shown.value(Some(value)),
             ChangedValue::Deleted => shown.with("deleted", &true),
             ChangedValue::Expired => shown.with("deleted", &true).with("expired", &true),
-            ChangedValue::Large => {
-                let read = match self.read(*table, key.clone(), Some(time), step_deadline()).await {
-                    Err(RequestError::Gone { .. }) => {
-                        self.read(*table, key.clone(), None, step_deadline()).await?
-                    }
-                    read => read?,
-                };
-                match read.value.filter(|_| read.time == time) {
-                    Some(value) => shown.value(Some(&value)),
-                    None => shown.with("gone", &true),
-                }
-            }
+            ChangedValue::Large => match self.changed_value(event, change).await? {
+                Some(value) => shown.value(Some(&value)),
+                None => shown.with("gone", &true),
+            },
         };
         Ok(shown.end())
     }
@@ -510,14 +552,15 @@ impl Apps {
         let ending = match &event_outcome {
             EventOutcome::Requeue => None,
             EventOutcome::Delay(delay) => {
-                event.not_before = later(now, *delay);
-                ops.push(event.op(self.new_key(stored.key, now, *delay)));
+                let start = now.max(stored.read_time);
+                event.not_before = later(start, *delay);
+                ops.push(event.op(self.new_key(stored.key, start, *delay)));
                 None
             }
             EventOutcome::Complete(ending) => Some(ending.clone()),
             EventOutcome::DeadLetter(error) => {
                 let key = self.new_key(stored.key, now, Duration::ZERO).in_table(DEAD_LETTERS);
-                ops.push(RowOp::new(DEAD_LETTERS, key, WriteOp::Update(encode(&event))));
+                ops.push(RowOp::new(DEAD_LETTERS, key, WriteOp::Update(event.value())));
                 let (app, name, error) = (&owner.app.name, &owner.name, error.to_string());
                 let (error, stack) = split_stack(&error);
                 Some(Err(AppError::RunFailed(format!(
@@ -542,7 +585,7 @@ impl Apps {
         match (self.commit(ops, author, deadline).await?, &event.place) {
             (Ok(time), place) => {
                 place.iter().for_each(|place| self.0.watchers.notify(place.run));
-                (stored.time, stored.event) = (time, event);
+                (stored.time, stored.read_time, stored.event) = (time, time, event);
                 self.0.cell.throttle(0, 1).await;
                 Ok(())
             }

@@ -43,6 +43,7 @@ impl Job for ExpireRuns {
         let began = Instant::now();
         for led in cell.led_slices() {
             apps.delete_expired(led).await.unwrap_or_else(|error| report.error(error));
+            apps.delete_changed_values(led.slice).await.unwrap_or_else(|error| report.error(error));
         }
         Ok(Next::After(PERIOD.max(began.elapsed())))
     }
@@ -110,7 +111,7 @@ impl Apps {
         }
     }
 
-    async fn commit_throttled(&self, ops: Vec<RowOp>) -> Result<bool, AppError> {
+    pub(super) async fn commit_throttled(&self, ops: Vec<RowOp>) -> Result<bool, AppError> {
         self.0.cell.throttle(0, ops.len()).await;
         Ok(ops.is_empty() || self.commit(ops, None, step_deadline()).await?.is_ok())
     }

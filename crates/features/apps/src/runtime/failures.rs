@@ -3,6 +3,7 @@
 
 use super::Apps;
 use super::attempt::Stop;
+use super::concurrency::suspension;
 use super::events::{EventOutcome, Owner, StoredEvent};
 use super::workflow::{OpenStep, Position, check_size};
 use crate::rules::error::AppError;
@@ -10,6 +11,7 @@ use crate::rules::protocol::{Object, clipped};
 use crate::rules::queue::Handled;
 use crate::rules::retry::{Cause, Decision, Failure, Location, RetryPolicy};
 use crate::rules::rows::{Event, Step, later};
+use bytes::Bytes;
 use skein_model::TxClock;
 
 impl Apps {
@@ -33,17 +35,27 @@ impl Apps {
         (event.attempts, event.error) = (event.attempts + 1, clipped(format!("{within}{error}")));
         (event.failed_version, event.retry) =
             (owner.app.version.number, step.map(|it| it.retry).or(event.retry));
+        let overlap = step.and_then(|it| it.overlap);
+        let attempts = event.attempts.saturating_add(overlap.map_or(0, |it| it.failed_attempts));
         let failure = Failure {
             error,
             cause,
             location,
-            attempts: event.attempts,
+            attempts,
             policy: event.retry.unwrap_or(RetryPolicy::DEFAULT),
             is_synchronous: event.is_synchronous(),
             has_failed_step: event.flow.steps.iter().any(|it| it.has_failed),
         };
         let (name, mut ops) = (format!("{}@{}", owner.app.name, owner.name), Vec::new());
         let outcome = match (failure.decide(), step) {
+            (_, Some(step)) if overlap.is_some_and(|it| it.is_overdue) => {
+                record_attempt(event, step, suspension(step, error, now), now)
+            }
+            // After a bug, a timer must not lead the workflow on to a compensation.
+            (Decision::Retry, Some(step)) if overlap.is_some() && cause != Cause::Bug => {
+                let retry_at = later(self.timer_now(), step.retry.delay_after(attempts));
+                record_attempt(event, step, suspension(step, error, retry_at), now)
+            }
             (Decision::Retry, _) => {
                 event.not_before = later(now, event.backoff());
                 let note = format!("attempt {} of {name} failed: {}", event.attempts, event.error);
@@ -80,7 +92,16 @@ impl Apps {
 /// Records an error as the result of a step, so that the next replay throws it into the workflow.
 fn fail_step(event: &mut Event, step: &OpenStep, error: &AppError, time: TxClock) -> EventOutcome {
     let response = Object::new().with("error", &clipped(error.to_string())).rejection(error);
-    event.flow.steps.push(Step { name: step.name.clone(), time, response: response.end(), has_failed: true });
+    let outcome = record_attempt(event, step, response.end(), time);
+    if let (EventOutcome::Requeue, Some(last)) = (&outcome, event.flow.steps.last_mut()) {
+        (last.has_failed, event.flow.may_repeat_last) = (true, true);
+    }
+    outcome
+}
+
+/// Appends the response to a step's failed attempt to the workflow's history.
+fn record_attempt(event: &mut Event, step: &OpenStep, response: Bytes, time: TxClock) -> EventOutcome {
+    event.flow.steps.push(Step { name: step.recorded_name(), time, response, has_failed: false });
     let unpinned = event.flow.version.replace(step.version.clone());
     if let Err(error) = check_size(event) {
         event.flow.steps.pop();
@@ -88,7 +109,6 @@ fn fail_step(event: &mut Event, step: &OpenStep, error: &AppError, time: TxClock
         return EventOutcome::DeadLetter(error);
     }
     event.advance();
-    event.flow.may_repeat_last = true;
     EventOutcome::Requeue
 }
 

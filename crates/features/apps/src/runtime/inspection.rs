@@ -119,7 +119,7 @@ impl Apps {
             }
             request.key = request.key.max(from.clone());
             request.slice = filter.id.map_or(Slice::ALL, |id| slice_of(id.0 as u32));
-            let (rows, _) = self.scan(request, PAGE, step_deadline()).await?;
+            let (rows, read_time) = self.scan(request, PAGE, step_deadline()).await?;
             let until = *until.get_or_insert(Instant::now() + PAGE_TIME);
             let owner = Owner { app: app.clone(), name: name.clone() };
             for row in &rows {
@@ -139,7 +139,7 @@ impl Apps {
                 {
                     continue;
                 }
-                let stored = StoredEvent { key, time: row.time, event };
+                let stored = StoredEvent { key, time: row.time, read_time, event };
                 let description = describe(name, &stored);
                 match self.act(&owner, stored, action).await {
                     Ok(()) => events.push(description),

@@ -2,24 +2,28 @@
 //! the event's row. A workflow that must wait releases its worker, and is later replayed from the
 //! beginning, skipping the finished steps.
 
-use super::Apps;
 use super::attempt::{Attempt, Stop, failed};
+use super::concurrency::{self, CALL_ENDED, Overlap, TIMER_FIRED, TIMERS_STARTED};
 use super::draft::Emitted;
 use super::events::{EventOutcome, Owner, StoredEvent, time_allowed};
+use super::idempotency::{Precedents, trace_events};
+use super::{Apps, step_deadline};
 use crate::rules::error::AppError;
+use crate::rules::idempotency::Output;
 use crate::rules::protocol::{
     Call, Fetch, FetchError, Fetched, FlowQuestion, Item, Object, array, clipped, parse_delay,
 };
 use crate::rules::queue::Handled;
 use crate::rules::retry::RetryPolicy;
-use crate::rules::rows::{Event, PendingCall, Sender, Step, between, encode, endpoint, number_of};
+use crate::rules::rows::{Ending, Event, PendingCall, Sender, Step, between, encode, endpoint, number_of};
 use crate::workers::Lease;
 use bytes::Bytes;
 use skein_model::apps::AppVersion;
 use skein_model::limits::VALUE_BYTES_MAX;
+use skein_model::{TxClock, Value};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 /// The maximum number of steps in a workflow. The limit is needed because each step rewrites the
 /// row that stores the results of all earlier steps.
@@ -27,7 +31,7 @@ const STEPS_MAX: usize = 1000;
 /// The maximum number of HTTP requests per step.
 const FETCHES_MAX: usize = 32;
 /// The minimum and maximum interval at which a workflow polls a run.
-const LOOK: std::ops::Range<Duration> = Duration::from_secs(1)..Duration::from_secs(60);
+pub(super) const LOOK: std::ops::Range<Duration> = Duration::from_secs(1)..Duration::from_secs(60);
 const NOTHING: Bytes = Bytes::from_static(b"{}");
 
 /// The responses that a workflow's current step has received so far.
@@ -47,11 +51,18 @@ impl Fetches {
 }
 
 /// An attempt's position in the sequence of steps.
-#[derive(Default)]
 pub(super) struct Position {
     /// The number of steps that this attempt has completed or skipped.
     passed: usize,
     pub(super) open: Option<OpenStep>,
+    /// Whether the last attempt failed to repeat the next step, which has an idempotency record.
+    cannot_repeat: bool,
+}
+
+impl Position {
+    pub(super) fn new(cannot_repeat: bool) -> Position {
+        Position { passed: 0, open: None, cannot_repeat }
+    }
 }
 
 /// A step that is running.
@@ -62,10 +73,24 @@ pub(super) struct OpenStep {
     pub(super) version: Arc<AppVersion>,
     /// The [`endpoint`] of each HTTP request that the step has made.
     endpoints: Vec<u128>,
+    /// The length of the history at the step's first attempt.
+    pub(super) began: usize,
+    /// Set if the step runs concurrently with other operations.
+    pub(super) overlap: Option<Overlap>,
+    /// The number of replies that the workflow had given before the step.
+    first_reply: usize,
+    pub(super) precedents: Option<Precedents>,
+}
+
+impl OpenStep {
+    /// The name of this attempt's entry in the history.
+    pub(super) fn recorded_name(&self) -> String {
+        concurrency::entry_name(&self.name, self.overlap.is_some_and(|it| it.failed_attempts != 0))
+    }
 }
 
 /// The action to take after a workflow's request.
-enum Next {
+pub(super) enum Next {
     Response(Bytes),
     /// The workflow has released its worker.
     Wait(Handled),
@@ -107,13 +132,13 @@ impl Apps {
         &self,
         owner: &Owner,
         attempt: &mut Attempt<'_>,
-        question: FlowQuestion,
+        mut question: FlowQuestion,
         position: &mut Position,
         stored: &mut StoredEvent,
         fetches: &mut Fetches,
     ) -> Result<Next, Stop> {
-        let name = match (&question, &position.open) {
-            (FlowQuestion::Done(_) | FlowQuestion::Fetch(_), Some(OpenStep { name, .. })) => name.clone(),
+        let mut name = match (&question, &position.open) {
+            (FlowQuestion::Done(_) | FlowQuestion::Fetch(_), Some(step)) => step.recorded_name(),
             (FlowQuestion::Done(_) | FlowQuestion::Fetch(_), None) => {
                 return Err(failed("fetch can be used only within a step"));
             }
@@ -123,25 +148,56 @@ impl Apps {
             _ if attempt.draft.has_effects() => {
                 return Err(failed("a workflow can write only within a step"));
             }
-            (FlowQuestion::Step(name, _), None) => format!("step {name:?}"),
+            (FlowQuestion::Step(name, _, wait), None) => {
+                concurrency::entry_name(&step_name(name), wait.as_ref().is_some_and(|it| it.resume.is_some()))
+            }
+            (FlowQuestion::Timers(_), None) => TIMERS_STARTED.to_owned(),
+            (FlowQuestion::Wait(_), None) => TIMER_FIRED.to_owned(),
             (FlowQuestion::Sleep(_), None) => "a sleep".to_owned(),
-            (FlowQuestion::Call(item), None) => format!("a call of {:?}", item.name),
+            (FlowQuestion::Call(item, _), None) => format!("a call of {:?}", item.name),
             (FlowQuestion::Finish, None) => "its finish".to_owned(),
         };
-        if let Some(Step { name: done, response, .. }) = stored.event.flow.steps.get(position.passed) {
-            if *done != name {
+        let history = &stored.event.flow.steps;
+        if matches!(question, FlowQuestion::Timers(_))
+            && concurrency::is_sequential(history, position.passed, &attempt.scope.state)
+        {
+            return Ok(Next::Response(Object::new().with("sequential", &true).end()));
+        }
+        if let Some(Step { name: done, response, .. }) = history.get(position.passed) {
+            let is_overtaken = question.wait().is_some() && (done == TIMER_FIRED || done == CALL_ENDED);
+            if *done != name && !is_overtaken {
                 return Err(diverged(&name, done).into());
             }
             position.passed += 1;
             attempt.replies.clear();
             return Ok(Next::Response(response.clone()));
         }
-        if STEPS_MAX <= position.passed {
+        if STEPS_MAX <= concurrency::count_steps(history) && !matches!(question, FlowQuestion::Wait(_))
+            || 4 * STEPS_MAX <= position.passed
+        {
             return Err(AppError::TooLarge(format!(
                 "a workflow can have at most {STEPS_MAX} steps; emit an event to continue in a new \
                  workflow"
             ))
             .into());
+        }
+        // A step whose attempt has begun is finished before anything else may overtake it.
+        let has_fetched = fetches.step == position.passed && !fetches.responses.is_empty();
+        let has_begun =
+            matches!(question, FlowQuestion::Step(..)) && (has_fetched || stored.event.attempts != 0);
+        if let Some(wait) = question.wait().filter(|_| !has_begun).cloned() {
+            let is_idle = matches!(question, FlowQuestion::Wait(_));
+            let is_due = wait.until.is_some_and(|until| until <= stored.read_time.0);
+            if (is_idle || is_due)
+                && let Some(next) = self.await_calls(owner, attempt, stored, &wait, is_due).await?
+            {
+                *position = Position { passed: position.passed + 1, ..Position::new(false) };
+                attempt.scope.deadline = Instant::now() + time_allowed(&attempt.scope);
+                return Ok(next);
+            }
+            if is_due {
+                (question, name) = (FlowQuestion::Wait(Box::new(wait)), TIMER_FIRED.to_owned());
+            }
         }
         if stored.event.flow.may_repeat_last && matches!(question, FlowQuestion::Step(..)) {
             // This step may compensate outside the cell, and then fail or be interrupted.
@@ -152,17 +208,42 @@ impl Apps {
         let (event, mut ops, mut event_outcome) = (&mut next.event, Vec::new(), EventOutcome::Requeue);
         event.flow.replies.append(&mut attempt.replies);
         let finished = |name, response| Step { name, time: self.now(), response, has_failed: false };
+        let began = question.wait().and_then(|it| it.resume).unwrap_or(position.passed);
+        let precedents = match &question {
+            FlowQuestion::Step(step, ..) => {
+                self.event_precedents(owner, &stored.event, (&step_name(step), began)).await?
+            }
+            _ => None,
+        };
+        // Whether an idempotency record has supplied the step's result.
+        let mut is_recorded = false;
         let version = event.flow.version.get_or_insert_with(|| {
             let mut version = AppVersion::clone(&attempt.scope.version);
             version.manifest.handlers.retain(|name, _| *name == owner.name);
             version.into()
         });
+        let (mut response, mut has_called) = (NOTHING, false);
         match question {
-            FlowQuestion::Step(_, retry) => {
+            FlowQuestion::Step(..)
+                if precedents.as_ref().is_some_and(|it| it.replace_handler(position.cannot_repeat)) =>
+            {
+                is_recorded = true;
+                response = self.step_result(attempt, precedents.as_ref(), event, (None, None)).await?;
+                event.flow.steps.push(finished(name, response.clone()));
+            }
+            FlowQuestion::Step(step, retry, wait) => {
                 attempt.check_storable(name.as_bytes())?;
                 let retry = RetryPolicy::new(&retry).map_err(failed)?;
-                position.open =
-                    Some(OpenStep { name, retry, version: version.clone(), endpoints: Vec::new() });
+                position.open = Some(OpenStep {
+                    name: step_name(&step),
+                    retry,
+                    version: version.clone(),
+                    endpoints: Vec::new(),
+                    began,
+                    first_reply: event.flow.replies.len(),
+                    precedents,
+                    overlap: wait.map(|wait| Overlap::new(&wait, &stored.event.flow.steps)).transpose()?,
+                });
                 attempt.replies = event.flow.replies.split_off(stored.event.flow.replies.len());
                 // Keys generated in different steps are distinct, even after a replay.
                 attempt.drawn = (position.passed as u64) << 32;
@@ -177,37 +258,61 @@ impl Apps {
                     self.commit_event(owner, &mut next, None, EventOutcome::Requeue).await?;
                     return Err(Stop::Again);
                 }
-                return self.fetch(attempt, *item, position, event, fetches).await;
+                return self.fetch(owner, attempt, *item, position, event, fetches).await;
             }
             FlowQuestion::Done(mut item) => {
                 attempt.check_scans().await?;
                 let value = item.value()?;
                 value.iter().try_for_each(|value| attempt.check_storable(&value.bytes))?;
-                let response = Object::new().with("done", &true).value(value.as_ref()).end();
+                let precedents = position.open.as_ref().and_then(|step| step.precedents.as_ref());
+                is_recorded = precedents.and_then(Precedents::record).is_some();
+                let first_reply = position.open.as_ref().map(|step| step.first_reply);
+                let response = self.step_result(attempt, precedents, event, (value, first_reply)).await?;
                 event.flow.steps.push(finished(name, response));
             }
             FlowQuestion::Sleep(delay) => {
                 event_outcome = EventOutcome::Delay(parse_delay(&delay).map_err(failed)?);
                 event.flow.steps.push(finished(name, NOTHING));
             }
-            FlowQuestion::Call(mut item) => {
+            FlowQuestion::Timers(delays) => {
+                response = concurrency::start_timers(&delays, self.timer_now())?;
+                event.flow.steps.push(finished(name, response.clone()));
+            }
+            FlowQuestion::Wait(wait) => {
+                let delay;
+                (delay, response) = concurrency::fire_timer(&wait, stored.read_time)?;
+                event_outcome = delay.map_or(EventOutcome::Requeue, EventOutcome::Delay);
+                event.flow.steps.push(finished(name, response.clone()));
+            }
+            FlowQuestion::Call(mut item, wait) => {
                 let (key, data) = (item.key()?, item.data()?);
                 let emits = attempt.scope.recipients(&item.name)?.into_iter();
                 let is_synchronous = event.is_synchronous() && emits.len() == 1;
-                let emits: Vec<_> = emits
+                let mut emits: Vec<_> = emits
                     .map(|to| Emitted {
                         to,
                         key: key.clone(),
                         due: None,
                         data: data.clone(),
                         sender: Sender { is_synchronous, ..attempt.scope.sender_of(&item.name) },
+                        provenance: None,
                     })
                     .collect();
+                if self.keeps_records() {
+                    let step = event.transaction((&owner.app.name, &owner.name), &name, position.passed);
+                    trace_events(step, &mut emits);
+                }
                 self.0.stats.emitted(&owner.app, &owner.name, &emits);
                 let calls_workflow = emits.iter().any(|it| it.to.is_workflow());
                 let (run, begin) = self.begin_run(&owner.app, (event.first.hash, event.depth), emits, true);
-                event.flow.awaits = Some(PendingCall { run, step: name, since: self.now(), calls_workflow });
-                ops = begin;
+                let call = PendingCall { run, step: name, since: self.now(), calls_workflow };
+                if wait.is_some() {
+                    response = concurrency::started_call(&call, position.passed);
+                    event.flow.steps.push(finished(call.step, response.clone()));
+                } else {
+                    event.flow.awaits = Some(call);
+                }
+                (ops, has_called) = (begin, true);
             }
             FlowQuestion::Finish => {
                 let replies = std::mem::take(&mut event.flow.replies);
@@ -216,8 +321,7 @@ impl Apps {
             }
         }
         event.advance();
-        let has_fetched = fetches.step == position.passed && !fetches.responses.is_empty();
-        event.flow.has_effects |= has_fetched || event.flow.awaits.is_some() || attempt.draft.has_effects();
+        event.flow.has_effects |= has_fetched || has_called || is_recorded || attempt.draft.has_effects();
         check_size(event)?;
         if let Some(place) = &stored.event.place
             && self.head(place.run).await?.is_some_and(|head| head.stopped.is_some())
@@ -231,19 +335,41 @@ impl Apps {
         let effects = (std::mem::take(&mut attempt.draft), &attempt.scope);
         self.commit_event_with(owner, &mut next, Some(effects), event_outcome, ops).await?;
         stored.event.place.iter().for_each(|place| self.0.watchers.notify(place.run));
-        (*stored, *position) = (next, Position { passed: position.passed + 1, open: None });
+        // The workflow must not continue with the result of a step's second execution.
+        let needs_replay = is_recorded && position.open.is_some();
+        (*stored, *position) = (next, Position { passed: position.passed + 1, ..Position::new(false) });
+        if needs_replay {
+            return Err(Stop::Again);
+        }
         (attempt.scope.deadline, attempt.scope.snapshot) =
             (Instant::now() + time_allowed(&attempt.scope), None);
         Ok(match (sleeps, awaits) {
             (true, _) => Next::Wait(Handled::Gone),
             (_, true) => Next::Wait(Handled::Later(self.now())),
-            _ => Next::Response(NOTHING),
+            _ => Next::Response(response),
         })
+    }
+
+    /// Prepares a step's effects for their commit, and returns the response that replays get. The
+    /// step has returned `value`, and has given the workflow's replies from `first_reply` onwards.
+    async fn step_result(
+        &self,
+        attempt: &mut Attempt<'_>,
+        precedents: Option<&Precedents>,
+        event: &mut Event,
+        (value, first_reply): (Option<Value>, Option<usize>),
+    ) -> Result<Bytes, Stop> {
+        let replies = first_reply.map(|first| event.flow.replies.split_off(first)).unwrap_or_default();
+        let mut output = Output { replies, value };
+        self.deduplicate(precedents, &[], (&mut attempt.draft, &mut output), step_deadline()).await?;
+        event.flow.replies.append(&mut output.replies);
+        Ok(Object::new().with("done", &true).value(output.value.as_ref()).end())
     }
 
     /// Returns the response from an earlier attempt, or sends the request and replays the workflow.
     async fn fetch(
         &self,
+        owner: &Owner,
         attempt: &mut Attempt<'_>,
         mut item: Item,
         position: &mut Position,
@@ -253,7 +379,7 @@ impl Apps {
         if fetches.step != position.passed {
             *fetches = Fetches { step: position.passed, ..Fetches::default() };
         }
-        let Some(OpenStep { name: step, endpoints, .. }) = &mut position.open else {
+        let Some(OpenStep { name: step, endpoints, began, overlap, .. }) = &mut position.open else {
             return Err(Stop::Again);
         };
         let (body, mut headers, Item { url, method, .. }) = (item.value()?, item.headers()?, item);
@@ -280,10 +406,21 @@ impl Apps {
         }
         attempt.dismiss().await;
         if !headers.keys().any(|name| name.eq_ignore_ascii_case("idempotency-key")) {
-            headers.insert("idempotency-key".into(), event.idempotency_key(step, endpoints));
+            let key = event.idempotency_key((&owner.app.name, &owner.name), step, *began, endpoints);
+            headers.insert("idempotency-key".into(), key);
         }
         let allowed = attempt.scope.version.manifest.fetch.clone();
-        let response = self.0.platform.fetch(Fetch { url, method, headers, body, allowed }).await;
+        let send = || self.0.platform.fetch(Fetch { url, method, headers, body, allowed });
+        let response = match overlap {
+            Some(Overlap { deadline: Some(deadline), is_overdue, .. }) => {
+                let left = between(self.timer_now(), *deadline);
+                let response = if left.is_zero() { None } else { timeout(left, send()).await.ok() };
+                *is_overdue = response.is_none();
+                response
+                    .ok_or_else(|| failed("a sleep that races against the step ended before its request"))?
+            }
+            _ => send().await,
+        };
         let reply = response.map_or_else(FetchError::into_json, Fetched::into_json);
         fetches.responses.push((request, reply));
         fetches.has_news = true;
@@ -305,25 +442,33 @@ impl Apps {
                 .await
                 .map(|()| Handled::Gone);
         };
-        let has_failed = ending.is_err();
-        stored.event.flow.may_repeat_last = call.may_repeat_after(&ending);
-        let failure = |error: AppError| {
-            let response = Object::new().with("error", &error.to_string());
-            match error {
-                AppError::Refused { .. } => response.rejection(&error).end(),
-                _ => response.with("status", &500).end(),
-            }
-        };
-        let replies =
-            ending.map(|replies| array(replies.iter().map(|it| Object::new().value(Some(it)).end())));
-        let reply = replies.map_or_else(failure, |replies| Object::new().raw("replies", &replies).end());
         stored.event.flow.awaits = None;
-        stored.event.flow.steps.push(Step { name: call.step, time: self.now(), response: reply, has_failed });
-        if let (Err(error), Some(step)) = (check_size(&stored.event), stored.event.flow.steps.last_mut()) {
-            step.response = failure(error);
-        }
+        record_ending(&mut stored.event, call, ending, self.now());
         self.commit_event(owner, &mut stored, None, EventOutcome::Requeue).await?;
         Err(Stop::Again)
+    }
+}
+
+fn step_name(name: &str) -> String {
+    format!("step {name:?}")
+}
+
+/// Appends the result of a call to a workflow's history.
+pub(super) fn record_ending(event: &mut Event, call: PendingCall, ending: Ending, time: TxClock) {
+    let has_failed = ending.is_err();
+    event.flow.may_repeat_last = call.may_repeat_after(&ending);
+    let failure = |error: AppError| {
+        let response = Object::new().with("error", &error.to_string());
+        match error {
+            AppError::Refused { .. } => response.rejection(&error).end(),
+            _ => response.with("status", &500).end(),
+        }
+    };
+    let replies = ending.map(|replies| array(replies.iter().map(|it| Object::new().value(Some(it)).end())));
+    let reply = replies.map_or_else(failure, |replies| Object::new().raw("replies", &replies).end());
+    event.flow.steps.push(Step { name: call.step, time, response: reply, has_failed });
+    if let (Err(error), Some(step)) = (check_size(event), event.flow.steps.last_mut()) {
+        step.response = failure(error);
     }
 }
 

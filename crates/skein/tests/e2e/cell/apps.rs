@@ -4,6 +4,7 @@ mod deployments;
 mod examples;
 mod faults;
 mod hostile;
+mod once;
 mod queries;
 mod rights;
 mod secrets;

@@ -55,7 +55,7 @@ impl Site {
         });
         let queued = CallMode::Queued { due, has_record: rng.one_in(2) };
         let (either, lane) = (rng.below(2) as usize, format!("lane-{}", rng.below(32)));
-        let (name, key, mode, data) = match rng.below(20) {
+        let (name, key, mode, data) = match rng.below(21) {
             0..5 => {
                 let article = STOCKS[either].0;
                 (
@@ -76,6 +76,7 @@ impl Site {
                 if rng.one_in(2) { queued } else { CallMode::Now },
                 json!({ "n": rng.between(1, 4) }),
             ),
+            20 => ("timer", lane, CallMode::Now, json!({ "millis": rng.between(1, 3000) })),
             17 => ("flow", lane, CallMode::Now, json!({})),
             _ => {
                 let key = note_key(rng);
@@ -112,7 +113,7 @@ impl Site {
             id,
             mode,
         };
-        ledger.asked.push(Asked { request, answers: Vec::new(), after });
+        ledger.asked.push(Asked { request, answers: Vec::new(), after, sent_millis: self.shared.millis() });
         position
     }
 

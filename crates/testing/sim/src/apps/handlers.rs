@@ -1,7 +1,6 @@
 //! The app's simulated workers and handlers. `docs/WORKERS.md` defines the protocol.
 
 use super::{APP, Json, PAIR, STOCKS, Site, number, parsed, pause, text};
-use crate::plan::Fault;
 use crate::rng::Rng;
 use crate::shared::Phase;
 use serde_json::json;
@@ -9,22 +8,23 @@ use skein_apps::{Call, CallId, Reported};
 use std::time::Duration;
 
 /// How long a workflow sleeps, in ms.
-const SLEEP_MILLIS: u64 = 400;
+pub(super) const SLEEP_MILLIS: u64 = 400;
 
-/// The manifest of the app, with or without its triggers and its schedule.
-pub(super) fn manifest(has_triggers: bool, has_schedule: bool) -> Json {
+/// The manifest of the app, with or without its triggers and its schedule. Each `revision` is a new
+/// version.
+pub(super) fn manifest(has_triggers: bool, has_schedule: bool, table: Option<&str>, revision: u64) -> Json {
     let only_if = |is_on: bool, source: &str| if is_on { json!([source]) } else { json!([]) };
     json!({
-        "table": "state",
+        "table": table,
         "on": {
             "order": [], "raise": [], "look": [], "count": [], "note": [], "poison": [],
-            "fan": [], "leaf": [], "twig": [], "flow": [],
+            "fan": [], "leaf": [], "twig": [], "flow": [], "timer": [], "ring": [],
             "hear": only_if(has_triggers, "table notes"),
             "hear-lists": only_if(has_triggers, "table notes batch 5"),
             "tick": only_if(has_schedule, "every 1s"),
         },
         "workflows": ["flow"],
-        "limits": { "workerSeconds": 1 },
+        "limits": { "workerSeconds": 1, "runEvents": 1_000_000 + revision },
     })
 }
 
@@ -113,8 +113,8 @@ impl Conversation<'_> {
 
     /// Writes an effect, and returns it. No other attempt writes or reads its row.
     fn effect(&mut self, name: &str, result: Json) -> Json {
-        let attempt = format!("{:016x}", self.rng.draw());
-        let effect = json!({ "name": name, "attempt": attempt, "result": result });
+        let (attempt, millis) = (format!("{:016x}", self.rng.draw()), self.site.shared.millis());
+        let effect = json!({ "name": name, "attempt": attempt, "result": result, "millis": millis });
         self.put("effects", &attempt, effect.clone());
         effect
     }
@@ -145,15 +145,16 @@ impl Conversation<'_> {
             "note" => self.put("notes", text(&data["key"]), data["note"].clone()),
             "fan" => emit.extend((0..number(&data["n"])).map(|n| self.event("leaf", format!("{id}/{n}")))),
             "leaf" => emit.push(self.event("twig", format!("{id}/twig"))),
+            "timer" => {
+                let mut ring = self.event("ring", format!("{id}/ring"));
+                ring["in"] = format!("{}ms", data["millis"]).into();
+                emit.push(ring);
+            }
             "flow" => return self.flow(id).await,
             "hear" | "hear-lists" => return self.hear(&call.handler, data).await,
             "tick" => {
                 self.site.shared.count("ticks run");
-                // If the cell's clock can be set back, two ticks may have the same timestamp. In
-                // that case, add the call's seed to keep the effect names distinct.
-                let is_set = |it: &Fault| matches!(it, Fault::ClockJump | Fault::ClockOff);
-                let event = if self.site.shared.plan.faults.iter().any(is_set) { call.seed } else { 0 };
-                self.effect(&format!("tick {} {event:x}", data["time"]), Json::Null);
+                self.effect(&format!("tick {}", data["time"]), Json::Null);
                 return Some(json!({}));
             }
             "poison" => return Some(json!({ "error": "this event always fails" })),

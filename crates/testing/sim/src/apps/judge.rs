@@ -1,7 +1,9 @@
 //! The checker for the app simulation. It compares client responses with the rows that the handlers
 //! wrote.
 
+use super::timers::check_timers;
 use super::{Asked, Json, Ledger, PAIR, STOCKS, number, parsed, text};
+use crate::plan::Plan;
 use crate::tally::Tally;
 use serde_json::json;
 use skein_api::apps::DeadEvent;
@@ -27,7 +29,7 @@ pub(super) struct Evidence {
 }
 
 /// Effects, keyed by name.
-type Effects<'a> = BTreeMap<&'a str, &'a Version>;
+pub(super) type Effects<'a> = BTreeMap<&'a str, &'a Version>;
 
 macro_rules! require {
     ($holds:expr, $($why:tt)*) => {
@@ -50,7 +52,7 @@ pub(super) fn by_name(versions: &[Version]) -> Result<Effects<'_>, String> {
 }
 
 impl Asked {
-    fn data(&self) -> Json {
+    pub(super) fn data(&self) -> Json {
         parsed(&self.request.data.bytes)
     }
 
@@ -70,7 +72,7 @@ impl Asked {
 
 impl Evidence {
     /// Runs all checks. The error names the guarantee that was violated.
-    pub(super) fn judge(&self, ledger: &Ledger, tally: &mut Tally) -> Result<(), String> {
+    pub(super) fn judge(&self, ledger: &Ledger, plan: &Plan, tally: &mut Tally) -> Result<(), String> {
         let effects = by_name(&self.effects)?;
         tally.add("effects of handlers", effects.len() as u64);
         tally.add("dead events", self.dead.len() as u64);
@@ -79,7 +81,11 @@ impl Evidence {
                 .map_err(|why| format!("request {position} {why}: {asked:?}"))?;
         }
         check_workflows(ledger, &effects)?;
-        check_event_order(ledger, &effects, tally)?;
+        check_timers(ledger, &effects, plan, tally)?;
+        // Around such a deployment, the order depends on the clocks of different cohorts.
+        if !ledger.has_changed_table {
+            check_event_order(ledger, &effects, tally)?;
+        }
         self.check_stocks(ledger, &effects)?;
         self.check_pair(ledger, &effects)?;
         self.check_triggers(tally)?;

@@ -14,10 +14,11 @@ use skein_model::system_tables::APP_EVENTS;
 use skein_model::{Pick, TableId};
 use std::fmt::Display;
 
-/// If the same events are still queued after this many polls, all clocks jump ahead by the maximum
-/// retry backoff. This avoids simulating minutes of idle time.
+/// If the same events are still queued after this many polls, a deployment ends their retry delays.
+/// This avoids simulating minutes of idle time.
 const IDLE_LOOKS: u32 = 10;
-const SKIPPED_MICROS: i64 = 300_000_000;
+/// The app's usual table.
+const TABLE: Option<&str> = Some("state");
 
 impl Site {
     pub(super) async fn operate(self) {
@@ -28,7 +29,7 @@ impl Site {
                 tables.map(|(name, id)| format!("table {name} {{ id: {}; retain: 3000d; }};", id.0)).concat();
             self.insist("the schema", async || self.cell.admin().put_schema(&schema, None, soon()).await)
                 .await;
-            self.upload(false, true).await;
+            self.upload(false, true, TABLE, 0).await;
             self.ledger.borrow_mut().has_app = true;
         }
         if !self.ledger.borrow().has_triggers {
@@ -37,22 +38,28 @@ impl Site {
                 self.send(self.enter("poison", None, mode, None, json!({})), &mut rng).await;
             }
             pause(rng.below(4000)).await;
-            self.upload(true, true).await;
+            self.upload(true, true, TABLE, 0).await;
             self.ledger.borrow_mut().has_triggers = true;
         }
         while self.shared.phase.get() == Phase::Chaos || self.shared.phase.get() == Phase::Beginning {
             pause(100).await;
+            // Move the runs and the lanes of all keys, while clients retry their calls.
+            if self.shared.plan.seed % 4 == 3 && rng.one_in(10) {
+                self.ledger.borrow_mut().has_changed_table = true;
+                self.upload(true, true, [None, TABLE, Some("notes")][rng.below(3) as usize], 0).await;
+                self.shared.count("deployments that may change the table");
+            }
         }
         if self.ledger.borrow().is_judged {
             return;
         }
-        self.upload(true, false).await;
+        self.upload(true, false, TABLE, 0).await;
         while 0 < self.ledger.borrow().under_way {
             self.wait_for("the requests in progress".into()).await;
         }
         self.drain().await;
         let evidence = self.insist("the rows and the replies", async || self.gather().await).await;
-        match evidence.judge(&self.ledger.borrow(), &mut self.shared.tally.borrow_mut()) {
+        match evidence.judge(&self.ledger.borrow(), &self.shared.plan, &mut self.shared.tally.borrow_mut()) {
             Ok(()) => self.shared.trace.say(|| "the app has kept its promises".into()),
             Err(why) => self.shared.break_with(why),
         }
@@ -90,8 +97,9 @@ impl Site {
         }
     }
 
-    async fn upload(&self, has_triggers: bool, has_schedule: bool) {
-        let upload = Upload::Manifest(manifest(has_triggers, has_schedule).to_string().into());
+    async fn upload(&self, has_triggers: bool, has_schedule: bool, table: Option<&str>, revision: u64) {
+        let upload =
+            Upload::Manifest(manifest(has_triggers, has_schedule, table, revision).to_string().into());
         self.insist("an upload", async || self.apps.put(&self.cell, APP, upload.clone(), None).await).await;
         self.shared.trace.say(|| format!("operator: triggers {has_triggers}, schedule {has_schedule}"));
     }
@@ -109,13 +117,10 @@ impl Site {
                 events.iter().filter_map(|(key, _)| EventKey::of_row(APP_EVENTS, key)).collect();
             let (now, first) = (self.apps.now(), &keys[..keys.len().min(10)]);
             self.wait_for(format!("{} events at {now:?}: {first:?}", events.len())).await;
-            // Do not advance the wall clocks if an event's delay began while the clocks were ahead.
-            // That delay is measured on the monotonic clock, so the event would not run any sooner.
-            let has_stranded = keys.iter().any(|key| (now.0 + 10_000_000..key.due.0).contains(&key.since.0));
-            idle = if events == before && !has_stranded { idle + 1 } else { 0 };
+            idle = if events == before { idle + 1 } else { 0 };
             if idle == IDLE_LOOKS {
                 self.shared.count("pauses of events skipped");
-                self.shared.machines.borrow().iter().for_each(|machine| machine.clock.jump(SKIPPED_MICROS));
+                self.upload(true, false, TABLE, self.shared.millis()).await;
                 idle = 0;
             }
             before = events;

@@ -38,13 +38,14 @@ impl Platform for NoWorkers {
 
 /// Opens a single-peer cell whose clock is controlled by `day`.
 async fn open(dir: &Path, day: &Arc<AtomicU64>) -> Apps {
-    let (day, began) = (day.clone(), Instant::now());
+    let (day, suspended, began) = (day.clone(), day.clone(), Instant::now());
     let options = CellOptions {
         solo: true,
         disk_reserve_bytes: 0,
         log_segment_bytes: 64 << 20,
         horizon_interval: Duration::from_millis(10),
         clock_settles_after: Duration::ZERO,
+        suspend_clock: Some(Arc::new(move || Duration::from_micros(suspended.load(Ordering::SeqCst) * DAY))),
         wall: Arc::new(move || day.load(Ordering::SeqCst) * DAY + began.elapsed().as_micros() as u64),
         ..CellOptions::new(dir.to_owned(), HostId(1), CellId(1))
     };
@@ -147,4 +148,29 @@ async fn a_scan_of_events_waits_until_announced_writes_are_visible() {
     let all = ScanRequest::keys(APP_EVENTS, Bytes::new(), None);
     let (keys, time) = apps.event_keys(all, 10, announced).await.unwrap();
     assert!(announced <= time && keys.len() == 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_changed_value_is_deleted_once_no_event_or_dead_letter_refers_to_it() {
+    use crate::rules::rows::Event;
+    use skein_model::apps::{ChangedValue, RowChange};
+    use skein_model::system_tables::APP_CHANGED_VALUES;
+    let dir = tempfile::tempdir().unwrap();
+    let apps = open(dir.path(), &Arc::new(AtomicU64::new(20_000))).await;
+    let change = RowChange { table: TableId(1), key: "order".into(), value: ChangedValue::Large };
+    let keys = [0, 1, 2, 3].map(|id| EventKey { due: apps.now(), id, ..EventKey::default() });
+    let events = keys.map(|key| Event::of_change(key, change.clone(), key.due));
+    let put = |table, key, value| RowOp::new(table, key, WriteOp::Update(value));
+    let mut ops = keys.map(|key| put(APP_CHANGED_VALUES, key.of_changed_value(), json("1".into()))).to_vec();
+    let moved = EventKey { id: 9, ..keys[0] };
+    ops.extend([
+        put(APP_EVENTS, keys[0].in_table(APP_EVENTS), change.event_value(None)),
+        events[1].op(moved),
+        put(DEAD_LETTERS, moved.in_table(DEAD_LETTERS), events[2].value()),
+    ]);
+    write(&apps, ops).await;
+    apps.delete_changed_values(skein_model::Slice::ALL).await.unwrap();
+    for (event, is_kept) in events.iter().zip([true, true, true, false]) {
+        assert_eq!(apps.changed_value(event, &change).await.unwrap().is_some(), is_kept, "{event:?}");
+    }
 }

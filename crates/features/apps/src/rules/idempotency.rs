@@ -1,0 +1,131 @@
+//! Deduplication across restores and cells, by idempotency records that are committed and
+//! replicated together with a transaction's writes (the idempotent consumer pattern).
+//!
+//! A transaction that runs again must find the record of its first execution. Its identity is
+//! therefore derived from that of its cause, and never drawn at random.
+
+use super::rows::{Due, RunPlace, number_of};
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use skein_model::apps::Provenance;
+use skein_model::{Ttl, TxClock, Value};
+use std::time::Duration;
+
+const KEPT_DAYS: u32 = 14;
+/// How long a record is kept. This is longer than a run, and than the default recovery window.
+pub(crate) const KEPT: Ttl = Ttl::fixed(KEPT_DAYS * 86_400);
+/// How long after an event was due a restored cell relies on its record. The rest of [`KEPT`]
+/// allows for the events that it emits.
+pub(crate) const RELIABLE_FOR: Duration = Duration::from_secs((KEPT_DAYS as u64 - 1) * 86_400);
+
+/// The provenance of something that `cause` has caused. `names` distinguishes it from its siblings.
+pub(crate) fn derive(cause: Provenance, names: &[&[u8]]) -> Provenance {
+    let mix = |number: u128| number_of(&[&number.to_le_bytes(), &number_of(names).to_le_bytes()]);
+    Provenance { id: placed(mix(cause.id), cause.id as u32), seed: mix(cause.seed), ..cause }
+}
+
+/// The provenance of one of the transactions that handle a call or an event. `step` is a workflow
+/// step's name, with the number of earlier steps of that name.
+pub(crate) fn of_transaction(
+    cause: Provenance,
+    (app, handler): (&str, &str),
+    (step, earlier): (&str, usize),
+) -> Provenance {
+    derive(cause, &[app.as_bytes(), handler.as_bytes(), step.as_bytes(), &(earlier as u64).to_le_bytes()])
+}
+
+/// Replaces the last four bytes of an ID with a row hash.
+pub(crate) fn placed(id: u128, hash: u32) -> u128 {
+    id >> 32 << 32 | u128::from(hash)
+}
+
+/// What a transaction has returned.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Output {
+    pub(crate) replies: Vec<Value>,
+    /// The result of a workflow's step.
+    pub(crate) value: Option<Value>,
+}
+
+/// An emitted event, in a form that is valid in every cell.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct RecordedEvent {
+    pub(crate) app: String,
+    pub(crate) handler: String,
+    pub(crate) key: Option<Bytes>,
+    pub(crate) due: Option<Due>,
+    pub(crate) data: Value,
+    pub(crate) sender: Option<String>,
+}
+
+/// States that a transaction has written to a replication group.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct IdempotencyRecord {
+    /// The transaction's [`Provenance::began`].
+    pub(crate) began: TxClock,
+    pub(crate) group: String,
+    /// The group's name for the cell that ran the transaction.
+    pub(crate) cell: String,
+    /// Whether the transaction also wrote rows outside the group.
+    pub(crate) has_other_writes: bool,
+    pub(crate) output: Output,
+    /// The emitted events, or `None` if they are too large for the record.
+    pub(crate) events: Option<Vec<RecordedEvent>>,
+}
+
+impl IdempotencyRecord {
+    /// Whether the record is for this transaction, rather than for an expired call with the same
+    /// transaction ID.
+    pub(crate) fn is_for(&self, transaction: Provenance) -> bool {
+        u128::from(self.began.0.abs_diff(transaction.began.0)) < RunPlace::KEPT.as_micros()
+    }
+
+    /// Whether the record and its group hold all of the transaction's effects.
+    pub(crate) fn is_complete(&self) -> bool {
+        !self.has_other_writes && self.events.is_some()
+    }
+}
+
+#[cfg(test)]
+skein_testkit::golden_layout!(
+    golden_app_idempotency,
+    skein_model::CellVersion::V0_10,
+    IdempotencyRecord,
+    Provenance
+);
+
+#[cfg(test)]
+mod tests {
+    use super::super::rows::later;
+    use super::*;
+
+    const CALL: Provenance =
+        Provenance { id: 9 << 32 | 7, seed: 1, began: TxClock(5), is_in_every_cell: false };
+
+    #[test]
+    fn an_identity_depends_on_its_cause_and_its_step_but_not_on_the_seed() {
+        let id = |cause, step| of_transaction(cause, ("bank", "pay"), step).id;
+        let first = id(CALL, ("credit", 0));
+        assert_eq!(first, id(Provenance { seed: 2, began: TxClock(6), ..CALL }, ("credit", 0)));
+        assert_eq!(first as u32, 7, "the records stay in the cohort of the cause");
+        let others =
+            [id(Provenance { id: 7, ..CALL }, ("credit", 0)), id(CALL, ("credit", 1)), id(CALL, ("", 0))];
+        assert!(!others.contains(&first));
+    }
+
+    #[test]
+    fn a_transaction_id_can_be_reused_once_its_run_has_expired() {
+        let (group, cell, output) = Default::default();
+        let record = IdempotencyRecord {
+            began: CALL.began,
+            group,
+            cell,
+            has_other_writes: false,
+            output,
+            events: None,
+        };
+        let after = |age| Provenance { began: later(CALL.began, age), ..CALL };
+        assert!(record.is_for(after(RunPlace::KEPT - Duration::from_secs(1))));
+        assert!(!record.is_for(after(RunPlace::KEPT)));
+    }
+}

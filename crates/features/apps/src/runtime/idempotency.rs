@@ -1,0 +1,320 @@
+//! Looks up and writes [idempotency records](crate::rules::idempotency).
+//!
+//! Within a cell, an event's row or a run's head row ensures that a transaction commits once. Those
+//! rows are not replicated, and a restore takes them back in time, whereas the rows of a
+//! replication group return from the other cells. The records travel with the latter.
+
+use super::attempt::Stop;
+use super::draft::{Draft, Emitted, Row};
+use super::events::{Owner, StoredEvent};
+use super::runs::slice_of;
+use super::{Apps, step_deadline, with_prefix};
+use crate::rules::error::AppError;
+use crate::rules::idempotency::{
+    IdempotencyRecord, KEPT, Output, RELIABLE_FOR, RecordedEvent, derive, of_transaction,
+};
+use crate::rules::manifest::Listener;
+use crate::rules::rows::{Event, Input, Sender, decode, encode, later, number_of};
+use skein_catalog::CatalogState;
+use skein_catalog::geo::group::{GeoGroup, GeoRange};
+use skein_catalog::geo::state::Admission;
+use skein_cell::ScanRequest;
+use skein_model::apps::{Provenance, RecordKey};
+use skein_model::limits::VALUE_BYTES_MAX;
+use skein_model::system_tables::IDEMPOTENCY_RECORDS;
+use skein_model::{CellVersion, Expect, RowOp, WriteOp};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::{Instant, timeout_at};
+
+/// A record omits the transaction's events if it would otherwise be larger than this.
+const RECORD_BYTES_MAX: usize = 1 << 20;
+/// How long a transaction waits for this cell to become the writer of its rows.
+const OPENS_WITHIN: Duration = Duration::from_secs(2);
+
+/// A record of an earlier execution.
+struct Found {
+    record: IdempotencyRecord,
+    /// The ID of the record's range, if that range has a single writer.
+    exclusive_range: Option<u64>,
+    /// Whether the record is for another cell's own copy of a tick or an expiry. That cell may have
+    /// had other work to do, so the record counts only for its range.
+    is_foreign: bool,
+}
+
+/// The earlier executions of one transaction.
+pub(super) struct Precedents {
+    transaction: Provenance,
+    /// The catalog before the records were read. All records had arrived for the ranges that it
+    /// allows this cell to write.
+    state: Arc<CatalogState>,
+    found: Vec<Found>,
+}
+
+impl Precedents {
+    /// The record of an earlier execution, if there was one.
+    pub(super) fn record(&self) -> Option<&IdempotencyRecord> {
+        self.found.iter().find(|it| !it.is_foreign).map(|it| &it.record)
+    }
+
+    /// Whether there is no record at all, not even from another cell's tick.
+    pub(super) fn is_empty(&self) -> bool {
+        self.found.is_empty()
+    }
+
+    /// Whether the record replaces the handler. Otherwise the handler runs, to repeat the effects
+    /// that the restore has undone, unless it has just failed to do so (`has_failed`).
+    pub(super) fn replace_handler(&self, has_failed: bool) -> bool {
+        self.record().is_some_and(|record| has_failed || record.is_complete())
+    }
+
+    fn range_of(&self, (table, key): &Row) -> Option<(&GeoGroup, &GeoRange)> {
+        self.state.geo.range_of(*table, key).map(|(group, range)| (&**group, range))
+    }
+
+    /// Removes the writes to the groups that already have this transaction's writes.
+    fn drop_repeated_writes(&self, draft: &mut Draft) {
+        let writes_to =
+            |id| draft.writes.keys().any(|row| self.range_of(row).is_some_and(|it| it.1.id == id));
+        let counts = |it: &&Found| !it.is_foreign || it.exclusive_range.is_some_and(writes_to);
+        let done: BTreeSet<&String> = self.found.iter().filter(counts).map(|it| &it.record.group).collect();
+        draft.writes.retain(|row, _| self.range_of(row).is_none_or(|(group, _)| !done.contains(&group.name)));
+    }
+
+    /// Returns one record for each group that the draft writes to. The transactions in `others`
+    /// share the draft, and get records without an output or events.
+    fn new_records(&self, draft: &Draft, output: &Output, others: &[Precedents]) -> Vec<RowOp> {
+        let mut ranges = BTreeMap::new();
+        for (group, range) in draft.writes.keys().filter_map(|row| self.range_of(row)) {
+            let (_, chosen, writes) = ranges.entry(&group.name).or_insert((group, range, 0));
+            *writes += 1;
+            // Prefer a range with a single writer, where a failover can make the record divergent.
+            if chosen.epochs.is_none() {
+                *chosen = range;
+            }
+        }
+        let mut ops = Vec::new();
+        for (group, range, writes) in ranges.into_values() {
+            let mut write = |transaction: Provenance, output, events| {
+                let mut record = IdempotencyRecord {
+                    began: transaction.began,
+                    group: group.name.clone(),
+                    cell: group.me.clone(),
+                    has_other_writes: writes < draft.writes.len() || !self.found.is_empty(),
+                    output,
+                    events: Some(events),
+                };
+                let mut value = encode(&record);
+                if RECORD_BYTES_MAX < value.bytes.len() {
+                    record.events.take_if(|events| !events.is_empty());
+                    value = encode(&record);
+                }
+                let (site, share) = (self.state.home().site, &range.share);
+                let key = RecordKey { id: transaction.id, site, table: share.table, key: &share.keys.start };
+                let op = RowOp::new(IDEMPOTENCY_RECORDS, key.encode(), WriteOp::Update(value));
+                ops.push(RowOp { ttl: Some(KEPT), ..op });
+            };
+            write(self.transaction, output.clone(), draft.emits.iter().map(recorded).collect());
+            others.iter().for_each(|other| write(other.transaction, Output::default(), Vec::new()));
+        }
+        ops
+    }
+
+    /// The recorded events. Those for a handler that this cell lacks are dropped, like the events
+    /// of a removed app.
+    fn emitted(&self, events: &[RecordedEvent]) -> Vec<Emitted> {
+        let emitted = |event: &RecordedEvent| {
+            let RecordedEvent { app, handler, key, due, data, sender } = event.clone();
+            let app = self.state.apps.apps.get(&app)?;
+            let to = Listener { app: app.clone(), queue: *app.queues.get(&handler)? };
+            let sender = Sender { name: sender, ..Sender::default() };
+            Some(Emitted { to, key, due, data, sender, provenance: None })
+        };
+        events.iter().filter_map(emitted).collect()
+    }
+}
+
+fn recorded(Emitted { to, key, due, data, sender, .. }: &Emitted) -> RecordedEvent {
+    RecordedEvent {
+        app: to.app.name.clone(),
+        handler: to.handler().unwrap_or_default().to_owned(),
+        key: key.clone(),
+        due: *due,
+        data: data.clone(),
+        sender: sender.name.clone(),
+    }
+}
+
+/// Gives a transaction's events their provenance. An event is identified by its handler and its
+/// key, or by its data if it has no key, because a second execution may emit only some of them.
+pub(super) fn trace_events(transaction: Provenance, emits: &mut [Emitted]) {
+    let mut counts = BTreeMap::new();
+    for emitted in emits {
+        let Emitted { to, key, data, .. } = &*emitted;
+        let (app, handler) = (to.app.name.as_bytes(), to.handler().unwrap_or_default().as_bytes());
+        let name = number_of(&[app, handler, key.as_ref().unwrap_or(&data.bytes)]);
+        let earlier = *counts.entry(name).and_modify(|count| *count += 1).or_insert(0u32);
+        emitted.provenance = Some(derive(transaction, &[&name.to_le_bytes(), &earlier.to_le_bytes()]));
+    }
+}
+
+/// Whether the cell replicates rows, or was restored from one that did.
+fn has_groups(state: &CatalogState) -> bool {
+    !state.geo.groups.is_empty() || !state.geo.former.is_empty()
+}
+
+/// Whether an event can have run before the cell was restored or rolled back, or in another cell.
+fn may_be_repeated(event: &Event, state: &CatalogState) -> bool {
+    if event.provenance.is_some() || !matches!(event.input, Input::Change(_)) {
+        return true;
+    }
+    // A recovery from a rollback restarts the origin index.
+    let is_recovered_since = |group: &Arc<GeoGroup>| {
+        let is_later = |range: &GeoRange| range.indexed_after.is_none_or(|after| event.time <= after);
+        group.rollback.is_some() || group.ranges.iter().any(is_later)
+    };
+    state.backups.restored.as_ref().is_some_and(|restored| event.time <= restored.start)
+        || state.geo.groups.values().any(is_recovered_since)
+}
+
+impl Apps {
+    /// Whether transactions are identified and recorded. A cell that has left its groups keeps
+    /// their rows, so it still looks for their records.
+    pub(super) fn keeps_records(&self) -> bool {
+        let state = self.0.catalog.borrow();
+        (state.geo.version != 0 || has_groups(&state)) && state.has(CellVersion::V0_10)
+    }
+
+    /// Rejects an event from a backup so old that the record of its first execution may have
+    /// expired.
+    pub(super) fn check_restored(&self, stored: &StoredEvent) -> Result<(), AppError> {
+        let state = self.0.catalog.borrow();
+        let Some(restored) = state.backups.restored.as_ref().filter(|_| has_groups(&state)) else {
+            return Ok(());
+        };
+        let was_pending = stored.time <= restored.at && stored.key.due < restored.start;
+        if was_pending && later(restored.at.max(stored.key.due), RELIABLE_FOR) < stored.read_time {
+            return Err(AppError::Invalid(format!(
+                "the event was restored from a backup and has been due for more than {} days, so it may \
+                 already have written to a replication group; retry the dead letter only if it has not",
+                RELIABLE_FOR.as_secs() / 86_400
+            )));
+        }
+        Ok(())
+    }
+
+    /// Looks for earlier executions of an event's transaction. `step` is empty unless the handler
+    /// is a workflow; see [`Event::transaction`].
+    pub(super) async fn event_precedents(
+        &self,
+        owner: &Owner,
+        event: &Event,
+        (step, began): (&str, usize),
+    ) -> Result<Option<Precedents>, AppError> {
+        if !self.keeps_records() {
+            return Ok(None);
+        }
+        let (transaction, state) =
+            (event.transaction((&owner.app.name, &owner.name), step, began), self.state());
+        match may_be_repeated(event, &state) {
+            true => self.precedents(transaction, step_deadline()).await.map(Some),
+            false => Ok(Some(Precedents { transaction, state, found: Vec::new() })),
+        }
+    }
+
+    /// Looks for earlier executions of a call. It has the identity of its event if it is queued.
+    pub(super) async fn call_precedents(
+        &self,
+        call: Provenance,
+        handler: (&str, &str),
+        deadline: Instant,
+    ) -> Result<Precedents, AppError> {
+        self.precedents(of_transaction(call, handler, ("", 0)), deadline).await
+    }
+
+    async fn precedents(&self, transaction: Provenance, deadline: Instant) -> Result<Precedents, AppError> {
+        let (state, mut found) = (self.state(), Vec::new());
+        let request = with_prefix(IDEMPOTENCY_RECORDS, &transaction.id.to_be_bytes());
+        let request = ScanRequest { slice: slice_of(transaction.id as u32), ..request };
+        for row in self.scan(request, (usize::MAX, 4 * VALUE_BYTES_MAX), deadline).await?.0 {
+            let Some(value) = &row.value else { continue };
+            let record: IdempotencyRecord = decode(&value.bytes)?;
+            let (place, origin) = (
+                state.geo.range_of(IDEMPOTENCY_RECORDS, &row.key),
+                state.home().origin(row.info.origin, row.time),
+            );
+            // The writes of a divergent record have been set aside.
+            let is_divergent =
+                place.is_some_and(|(group, range)| group.is_divergent(&range.divergent_spans(), origin));
+            if record.is_for(transaction) && !is_divergent {
+                found.push(Found {
+                    exclusive_range: place.and_then(|(_, range)| range.epochs.as_ref().map(|_| range.id)),
+                    is_foreign: transaction.is_in_every_cell
+                        && place.is_some_and(|(group, _)| group.me != record.cell),
+                    record,
+                });
+            }
+        }
+        Ok(Precedents { transaction, state, found })
+    }
+
+    /// Prepares a draft for its commit. What an earlier execution has done replaces what this one
+    /// would do, and all other writes to replication groups get a record. `others` are the further
+    /// changes in a trigger's batch.
+    pub(super) async fn deduplicate(
+        &self,
+        precedents: Option<&Precedents>,
+        others: &[Precedents],
+        (draft, output): (&mut Draft, &mut Output),
+        deadline: Instant,
+    ) -> Result<(), Stop> {
+        let Some(precedents) = precedents else { return Ok(()) };
+        let Precedents { transaction, state, .. } = precedents;
+        if self.state().geo.version != state.geo.version {
+            // Another cell may have been the writer since the records were read.
+            return Err(Stop::Again);
+        }
+        precedents.drop_repeated_writes(draft);
+        if let Some(record) = precedents.record() {
+            *output = record.output.clone();
+            if let Some(events) = &record.events {
+                draft.emits = precedents.emitted(events);
+            }
+        }
+        if !precedents.is_empty() && !draft.has_effects() {
+            *draft = Draft::default();
+        }
+        self.check_writable(state, draft, deadline).await?;
+        trace_events(*transaction, &mut draft.emits);
+        for (row, op) in &mut draft.writes {
+            // A write to a group is never repeated, so its triggers fire only once.
+            if state.apps.triggers.iter().any(|it| it.table == row.0) && precedents.range_of(row).is_none() {
+                op.expect.push(Expect::CausedBy(Box::new(*transaction)));
+            }
+        }
+        precedents.new_records(draft, output, others).into_iter().for_each(|op| draft.write(op));
+        Ok(())
+    }
+
+    /// Fails unless `state` allows the draft's writes. The commit itself would wait for a range to
+    /// catch up, during which a record may still arrive.
+    async fn check_writable(
+        &self,
+        state: &CatalogState,
+        draft: &Draft,
+        deadline: Instant,
+    ) -> Result<(), Stop> {
+        let probe = |(table, key): &Row| RowOp::new(*table, key.clone(), WriteOp::Delete);
+        match state.geo.admit(state.home().site, &mut Vec::from_iter(draft.writes.keys().map(probe))) {
+            Admission::Refused(error) => Err(error.into()),
+            Admission::Soon(error) => {
+                let (mut catalog, until) =
+                    (self.0.catalog.clone(), deadline.min(Instant::now() + OPENS_WITHIN));
+                let changed = timeout_at(until, catalog.wait_for(|now| now.version != state.version));
+                Err(if changed.await.is_ok() { Stop::Again } else { error.into() })
+            }
+            _ => Ok(()),
+        }
+    }
+}

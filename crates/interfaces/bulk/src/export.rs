@@ -1,9 +1,29 @@
-//! An incremental parser that converts a scan response (a JSON array) into JSON Lines.
+//! An incremental parser that converts a scan response (a JSON array) into JSON Lines. The other
+//! formats are converted from those lines.
 
+mod large;
+mod parquet;
+mod table;
+
+pub use large::{LargeError, LargeRow};
+pub use table::write_table;
+
+use crate::json_text::Brackets;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde::Deserialize;
 use serde_json::value::RawValue;
+
+/// The format of an export.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+pub enum ExportFormat {
+    /// JSON Lines, with each value byte for byte
+    Jsonl,
+    /// CSV with a column for each field, for spreadsheets
+    Csv,
+    /// Apache Parquet with a column for each field
+    Parquet,
+}
 
 /// Why a response cannot be converted.
 #[derive(Debug, thiserror::Error)]
@@ -16,12 +36,6 @@ pub enum LinesError {
         /// A description of the error.
         detail: String,
     },
-    /// A row holds a large value, which cannot be exported as a single line.
-    #[error("row {row} has a large value, which does not fit on one line")]
-    Large {
-        /// The 1-based row number.
-        row: u64,
-    },
 }
 
 /// The parser's position within a scan response, which is a JSON array of rows.
@@ -30,11 +44,7 @@ enum Place {
     #[default]
     Start,
     Between,
-    /// Inside a row, at the given nesting depth.
-    Row(usize),
-    Text(usize),
-    /// Inside a string, immediately after a backslash.
-    Escape(usize),
+    Row,
     End,
 }
 
@@ -46,7 +56,9 @@ pub struct JsonLines {
     place: Place,
     /// The beginning of an incomplete row.
     rest: Vec<u8>,
+    brackets: Brackets,
     count: u64,
+    large: Vec<LargeRow>,
 }
 
 impl JsonLines {
@@ -55,48 +67,53 @@ impl JsonLines {
         JsonLines { values_only, ..JsonLines::default() }
     }
 
-    /// The number of rows written so far.
+    /// The number of rows received so far.
     pub fn rows(&self) -> u64 {
         self.count
     }
 
-    /// Appends one line for each row that ends in `data`.
-    pub fn write(&mut self, data: &[u8], out: &mut Vec<u8>) -> Result<(), LinesError> {
-        let mut begin = 0;
-        for (at, byte) in data.iter().enumerate() {
+    /// Appends one line for each row that ends in `data`, except for rows with large values.
+    pub fn write(&mut self, mut data: &[u8], out: &mut Vec<u8>) -> Result<(), LinesError> {
+        while let Some(byte) = data.first() {
+            let mut used = 1;
             self.place = match (self.place, byte) {
-                (Place::Escape(depth), _) => Place::Text(depth),
-                (Place::Text(depth), b'\\') => Place::Escape(depth),
-                (Place::Text(depth), b'"') => Place::Row(depth),
-                (Place::Row(depth), b'"') => Place::Text(depth),
-                (Place::Row(depth), b'{' | b'[') => Place::Row(depth + 1),
-                (Place::Row(1), b'}' | b']') => {
-                    self.rest.extend_from_slice(&data[begin..=at]);
-                    let row = self.parse()?;
-                    if self.values_only {
-                        row.write_value(out)
-                    } else {
-                        row.write(out)
+                (Place::Row, _) | (Place::Between, b'{') => {
+                    let end = self.brackets.end(data);
+                    used = end.unwrap_or(data.len());
+                    self.rest.extend_from_slice(&data[..used]);
+                    if end.is_some() {
+                        self.write_row(out)?;
                     }
-                    self.rest.clear();
-                    self.count += 1;
-                    Place::Between
+                    if end.is_some() { Place::Between } else { Place::Row }
                 }
-                (Place::Row(depth), b'}' | b']') => Place::Row(depth - 1),
-                (Place::Row(_) | Place::Text(_), _) => continue,
-                (Place::Start, b'[') => Place::Between,
-                (Place::Between, b'{') => {
-                    begin = at;
-                    Place::Row(1)
-                }
-                (Place::Between, b']') => Place::End,
-                (Place::Between, b',' | b'\n') | (Place::End, b'\n') => continue,
+                (Place::Start, b'[') | (Place::Between, b',' | b'\n') => Place::Between,
+                (Place::Between, b']') | (Place::End, b'\n') => Place::End,
                 _ => return Err(self.malformed(format!("unexpected byte {byte}"))),
             };
+            data = &data[used..];
         }
-        if matches!(self.place, Place::Row(_) | Place::Text(_) | Place::Escape(_)) {
-            self.rest.extend_from_slice(&data[begin..]);
+        Ok(())
+    }
+
+    fn write_row(&mut self, out: &mut Vec<u8>) -> Result<(), LinesError> {
+        let text = std::str::from_utf8(&self.rest).map_err(|e| self.malformed(e.to_string()))?;
+        let row: ScanRow<'_> = serde_json::from_str(text).map_err(|e| self.malformed(e.to_string()))?;
+        let value = row.value.get();
+        if row.large {
+            self.large.push(LargeRow::parse(text).map_err(|why| self.malformed(why))?);
+        } else if self.values_only {
+            write_on_one_line(value, out);
+            out.push(b'\n');
+        } else {
+            // The JSON parser drops the whitespace around the value, so recover the exact text by
+            // taking everything between the colon and the closing brace.
+            let before = &text[..value.as_ptr().addr() - text.as_ptr().addr()];
+            let exact =
+                if row.encoded { value } else { &text[before.trim_ascii_end().len()..text.len() - 1] };
+            ExportedRow { text, value, exact }.write(out);
         }
+        self.rest.clear();
+        self.count += 1;
         Ok(())
     }
 
@@ -104,26 +121,11 @@ impl JsonLines {
         LinesError::Malformed { row: self.count + 1, detail }
     }
 
-    fn parse(&self) -> Result<ExportedRow<'_>, LinesError> {
-        let text = std::str::from_utf8(&self.rest).map_err(|e| self.malformed(e.to_string()))?;
-        let row: ScanRow<'_> = serde_json::from_str(text).map_err(|e| self.malformed(e.to_string()))?;
-        let value = row.value.get();
-        if row.large {
-            return Err(LinesError::Large { row: self.count + 1 });
-        } else if row.encoded {
-            return Ok(ExportedRow { text, value, exact: value });
-        }
-        // The JSON parser drops the whitespace around the value, so recover the exact text by
-        // taking everything between the colon and the closing brace.
-        let before = &text[..value.as_ptr().addr() - text.as_ptr().addr()];
-        let from = before.trim_ascii_end().len();
-        Ok(ExportedRow { text, value, exact: &text[from..text.len() - 1] })
-    }
-
-    /// Returns the number of rows, or an error if the response is incomplete.
-    pub fn finish(self) -> Result<u64, LinesError> {
+    /// Returns the rows with large values, which have yet to be written, or an error if the
+    /// response is incomplete.
+    pub fn finish(self) -> Result<Vec<LargeRow>, LinesError> {
         match self.place {
-            Place::End => Ok(self.count),
+            Place::End => Ok(self.large),
             _ => Err(self.malformed("the response ends before the end of the table".to_owned())),
         }
     }
@@ -161,11 +163,6 @@ impl ExportedRow<'_> {
         }
         out.push(b'\n');
     }
-
-    fn write_value(&self, out: &mut Vec<u8>) {
-        write_on_one_line(self.value, out);
-        out.push(b'\n');
-    }
 }
 
 /// Writes JSON with each line break replaced by a space. In valid JSON, line breaks occur only
@@ -184,7 +181,8 @@ mod tests {
         for chunk in chunks {
             rows.write(chunk, &mut out)?;
         }
-        let count = rows.finish()?;
+        let count = rows.rows();
+        rows.finish()?;
         Ok((String::from_utf8(out).unwrap(), count))
     }
 

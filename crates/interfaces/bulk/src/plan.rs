@@ -119,6 +119,15 @@ impl Planner {
         closed
     }
 
+    /// Adds a row that cannot share a batch. Closes the open batch that would have taken it, and
+    /// returns that batch, if any, and then the row's own.
+    pub fn push_alone(&mut self, row: Row) -> (Option<Batch>, Batch) {
+        let at = row_hash(self.table, &row.key) as usize % self.open.len();
+        let earlier = self.close(at);
+        self.push(row);
+        (earlier, self.close(at).expect("the batch has a row"))
+    }
+
     /// Returns the batches that are still open at the end of the file.
     pub fn finish(mut self) -> Vec<Batch> {
         (0..self.open.len()).filter_map(|at| self.close(at)).collect()
@@ -174,7 +183,7 @@ mod tests {
 
     fn row(key: &str, value: usize) -> Row {
         let value = Value { content_type: ContentType::Json, bytes: value.to_string().into() };
-        Row { line: 1, key: key.to_owned().into(), value, ttl: None }
+        Row { line: 1, key: key.to_owned().into(), value, ttl: None, part: None }
     }
 
     fn deal(lanes: u16, cohorts: u32, batch: u32) -> Deal {

@@ -26,11 +26,12 @@ const SAMPLE_BYTES: u64 = 1 << 20;
 pub struct Job {
     /// The table.
     pub table: String,
-    /// The JSON field or CSV column that contains the key.
+    /// The [fingerprint](crate::options::ReadOptions::fingerprint) of the options. Skein 0.9 stored
+    /// the key's field here, so it starts over instead of resuming with other rows.
     pub key: Option<String>,
-    /// The format of the file.
+    /// The kind of rows in the file.
     pub format: Format,
-    /// Whether CSV fields that are valid JSON numbers are imported as numbers.
+    /// Whether `--numbers` was given.
     pub numbers: bool,
     /// Identifies the input file.
     pub file: FileFacts,
@@ -41,7 +42,7 @@ impl Job {
     pub fn difference(&self, earlier: &Job) -> Option<&'static str> {
         [
             ("the table", self.table != earlier.table),
-            ("--key", self.key != earlier.key),
+            ("--key or another option", self.key != earlier.key),
             ("the format", self.format != earlier.format || self.numbers != earlier.numbers),
             ("the file's content", self.file != earlier.file),
         ]
@@ -266,7 +267,7 @@ mod tests {
         assert_eq!(job().difference(&job()), None);
         let edited = FileFacts { modified: 10, ..job().file };
         assert_eq!(Job { file: edited, ..job() }.difference(&job()), Some("the file's content"));
-        assert_eq!(Job { key: None, ..job() }.difference(&job()), Some("--key"));
+        assert_eq!(Job { key: None, ..job() }.difference(&job()), Some("--key or another option"));
     }
 
     #[test]

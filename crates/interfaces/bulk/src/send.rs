@@ -10,7 +10,8 @@ use crate::plan::{Batch, Deal, Planner, RunId};
 use crate::progress::Witness;
 use crate::resume::{self, Found};
 use crate::seen::SeenKeys;
-use crate::source::{Ahead, Row, Source};
+use crate::source::{Ahead, Part, Row, Source};
+use crate::upload::{self, PartReader, PartSender};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use skein_client::{Client, Error, Table};
@@ -30,6 +31,9 @@ const WAITING_PER_LANE: usize = 2;
 /// server cannot restart in less time than this.
 const OUTAGE: Duration = Duration::from_millis(50);
 
+/// A batch and, if its only row begins a large value, all bytes of that value.
+type Work = (Batch, Option<PartReader>);
+
 /// Configuration shared by all lanes.
 #[derive(Debug, Clone)]
 pub struct Run {
@@ -47,7 +51,7 @@ pub struct Run {
     /// before this time were written by the earlier run, and the lanes check that their rows still
     /// exist. `None` disables the check.
     pub resumed: Option<TxClock>,
-    /// Length of the input in bytes; 0 if unknown.
+    /// Length of the input in bytes; 0 if it is unknown, or if the input is compressed.
     pub file_bytes: u64,
 }
 
@@ -153,25 +157,46 @@ async fn send_rows(
 fn deal(
     run: &Run,
     mut source: Box<dyn Source>,
-    doors: &[mpsc::Sender<Batch>],
+    doors: &[mpsc::Sender<Work>],
     meter: &Meter,
 ) -> Result<(), LaneError> {
     let mut planner = Planner::new(run.deal, SeenKeys::new(run.file_bytes));
-    let hand_over = |batch: Batch| meter.is_done(&batch) || doors[batch.lane].blocking_send(batch).is_ok();
+    let hand_over = |batch: Batch, large| {
+        meter.is_done(&batch) || doors[batch.lane].blocking_send((batch, large)).is_ok()
+    };
+    let mut upload: Option<PartSender> = None;
     while let Some(next) = source.next()? {
-        match next {
-            Ok(row) => {
-                if let Some(batch) = planner.push(row)
-                    && !hand_over(batch)
-                {
-                    return Ok(());
-                }
+        let row = match next {
+            Ok(row) if upload.as_mut().is_some_and(|upload| upload.offer(&row)) => continue,
+            Ok(row) => row,
+            Err(bad) => {
+                meter.bad_line(bad);
+                continue;
             }
-            Err(bad) => meter.bad_line(bad),
+        };
+        // If the value lacks parts, this ends its upload with an error.
+        upload = None;
+        let is_running = match row.part {
+            None => planner.push(row).is_none_or(|batch| hand_over(batch, None)),
+            Some(Part { offset: 0, size }) => {
+                let (sender, reader) = upload::channel(&row, size);
+                upload = Some(sender);
+                let (earlier, batch) = planner.push_alone(row);
+                earlier.is_none_or(|earlier| hand_over(earlier, None)) && hand_over(batch, Some(reader))
+            }
+            Some(_) => {
+                let reason = "the previous part of this large value is missing".to_owned();
+                meter.bad_line(BadLine { line: row.line, reason });
+                true
+            }
+        };
+        if !is_running {
+            return Ok(());
         }
     }
+    drop(upload);
     for batch in planner.finish() {
-        if !hand_over(batch) {
+        if !hand_over(batch, None) {
             return Ok(());
         }
     }
@@ -180,7 +205,7 @@ fn deal(
 
 async fn lane(
     run: Run,
-    mut batches: mpsc::Receiver<Batch>,
+    mut batches: mpsc::Receiver<Work>,
     meter: Arc<Meter>,
     mut halted: watch::Receiver<bool>,
 ) -> Result<(), LaneError> {
@@ -191,10 +216,13 @@ async fn lane(
             _ = halted.wait_for(|halted| *halted) => return Err(LaneError::Stopped),
             batch = batches.recv() => batch,
         };
-        let Some(batch) = batch else { return Ok(()) };
+        let Some((batch, large)) = batch else { return Ok(()) };
         let write = async {
             let began = Instant::now();
-            let end = write_batch(&run, &batch).await?;
+            let end = match large {
+                Some(value) => write_large(&run, &batch, value).await?,
+                None => write_batch(&run, &batch).await?,
+            };
             if let Some(last) = last.as_ref().filter(|_| OUTAGE <= began.elapsed()) {
                 check_is_there(&run, last).await?;
             }
@@ -277,6 +305,19 @@ async fn write_batch(run: &Run, batch: &Batch) -> Result<BatchEnd, LaneError> {
     Ok(end)
 }
 
+/// Uploads the large value of a batch's only row. The row is no witness, because a large value
+/// cannot be read back cheaply.
+async fn write_large(run: &Run, batch: &Batch, value: PartReader) -> Result<BatchEnd, LaneError> {
+    let (row, mut end) = (&batch.rows[0], BatchEnd::default());
+    let earlier = find_repeated(run, batch).await?;
+    match upload::write(&run.client, &run.table, row, value).await {
+        Ok(_) if earlier.values().any(Option::is_some) => end.repeated.push(repeats(row.line, &row.key)),
+        Ok(_) => {}
+        Err(error) => end.refused.push(BadLine { line: row.line, reason: rejection(error, &[row])? }),
+    }
+    Ok(end)
+}
+
 /// For each possible duplicate key in the batch, returns the timestamp at which this import wrote
 /// it, if any. The lane's earlier batches have already committed, so their rows can be read from
 /// the server.
@@ -284,14 +325,20 @@ async fn find_repeated(run: &Run, batch: &Batch) -> Result<HashMap<Bytes, Option
     let mut asked = JoinSet::new();
     for key in batch.repeated.iter().map(|at| batch.rows[*at].key.clone()).collect::<HashSet<_>>() {
         let (client, table) = (run.client.clone(), run.table.clone());
-        asked.spawn(async move { client.get(&table, &key).await.map(|found| (found, key)) });
+        asked.spawn(async move {
+            let written = match client.get(&table, &key).await {
+                Err(Error::Refused(refused)) if refused.kind == "too-large" => {
+                    client.download(&table, &key, None).await?.map(|large| large.time)
+                }
+                found => found.map(|found| found.value.is_some().then_some(found.time))?,
+            };
+            Ok::<_, Error>((key, written))
+        });
     }
     let mut repeated = HashMap::new();
     while let Some(response) = asked.join_next().await {
         match response {
-            Ok(Ok((found, key))) => {
-                repeated.insert(key, (found.value.is_some() && run.began < found.time).then_some(found.time));
-            }
+            Ok(Ok((key, written))) => _ = repeated.insert(key, written.filter(|time| run.began < *time)),
             Ok(Err(error)) => return Err(LaneError::GaveUp(error.to_string())),
             Err(error) => return Err(LaneError::Internal(error.to_string())),
         }
@@ -316,19 +363,27 @@ async fn write(run: &Run, batch: &Batch, alone: Option<usize>) -> Result<Result<
             // final, so the batch is sent again under the next ID. A later run goes through the
             // same sequence of IDs.
             Err(Error::Aborted { .. }) => continue,
-            Err(Error::Refused(refused))
-                if matches!(refused.status, 400 | 413 | 415) || refused.kind == "duplicate" =>
-            {
-                Ok(Err(refused.to_string()))
-            }
-            Err(error @ Error::Invalid { .. }) => Ok(Err(error.to_string())),
-            Err(error @ Error::Unknown { .. }) => {
-                Err(LaneError::Unknown { rows: rows.len(), line: rows[0].line, why: error.to_string() })
-            }
-            Err(error @ Error::Unavailable { .. }) => Err(LaneError::GaveUp(error.to_string())),
-            Err(Error::Refused(refused)) => Err(LaneError::Refused(refused.to_string())),
-            Err(error) => Err(LaneError::Refused(error.to_string())),
+            Err(error) => rejection(error, &rows).map(Err),
         };
     }
     Err(LaneError::GaveUp("the transaction was aborted repeatedly".to_owned()))
+}
+
+/// Returns the reason if a write failed because of its rows, and otherwise the error that stops the
+/// import.
+fn rejection(error: Error, rows: &[&Row]) -> Result<String, LaneError> {
+    match error {
+        Error::Refused(refused)
+            if matches!(refused.status, 400 | 413 | 415) || refused.kind == "duplicate" =>
+        {
+            Ok(refused.to_string())
+        }
+        Error::Invalid { .. } => Ok(error.to_string()),
+        Error::Unknown { .. } => {
+            Err(LaneError::Unknown { rows: rows.len(), line: rows[0].line, why: error.to_string() })
+        }
+        Error::Unavailable { .. } => Err(LaneError::GaveUp(error.to_string())),
+        Error::Refused(refused) => Err(LaneError::Refused(refused.to_string())),
+        error => Err(LaneError::Refused(error.to_string())),
+    }
 }

@@ -14,18 +14,19 @@ use crate::tables;
 use http::Method;
 use once::ImportLock;
 use skein_bulk::meter::{Meter, Summary};
+use skein_bulk::options::{FileFormat, ReadOptions};
 use skein_bulk::plan::{Deal, RunId};
 use skein_bulk::progress::{FileFacts, Job, Progress, ProgressError};
 use skein_bulk::resume::{self, Verdict};
 use skein_bulk::send::{self, LaneError, Run};
-use skein_bulk::source::{self, Ahead, Format, Source as _};
+use skein_bulk::source::{self, Ahead, Format, Input, Observations, Source as _};
 use skein_client::{Client, Config, Table};
 use skein_model::{TableId, TxClock};
 use std::fs::File;
-use std::io::{self, IsTerminal as _, Read};
-use std::path::{Path, PathBuf};
+use std::io::{self, IsTerminal as _};
+use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
 
@@ -51,22 +52,15 @@ pub async fn run(args: ImportArgs) -> Result<Exit, CliError> {
         target,
         admin: admin.for_admin(),
         has_admin_url: admin_url.is_some(),
-        format: args.format.or_else(|| format_of(&args.file)),
         table: args.table,
         create: args.create_table,
-        key: args.key,
-        numbers: args.numbers,
+        read: args.read,
         batch: args.batch,
         lanes: args.parallel,
         retry_for: args.retry_for.0,
         file: args.file,
         late: args.resume_late,
     };
-    if import.numbers && import.format != Some(Format::Csv) {
-        return Err(CliError::new(Exit::Config, "cannot import")
-            .because("--numbers applies only to CSV")
-            .next("omit --numbers, or add --format csv"));
-    }
     let mut notes = match args.resume {
         Some(path) => Notes::File(path),
         None if is_stdin => Notes::None,
@@ -110,10 +104,10 @@ pub async fn run(args: ImportArgs) -> Result<Exit, CliError> {
     Ok(if summary.is_complete() { Exit::Done } else { Exit::BadLines })
 }
 
-/// Infers the format from the file extension. Returns `None` for the two JSON formats, which are
-/// distinguished by the first line of the file.
-fn format_of(file: &Path) -> Option<Format> {
-    file.extension().is_some_and(|ending| ending.eq_ignore_ascii_case("csv")).then_some(Format::Csv)
+fn print_notices(observed: &Observations) {
+    for notice in observed.take_notices() {
+        output::err(notice);
+    }
 }
 
 fn report(summary: &Summary, table: &str, took: Duration) -> String {
@@ -189,9 +183,7 @@ struct Import {
     table: String,
     /// Whether to create a missing table, and with which ID.
     create: Option<Option<TableId>>,
-    key: Option<String>,
-    format: Option<Format>,
-    numbers: bool,
+    read: ReadOptions,
     batch: u32,
     lanes: u16,
     retry_for: Duration,
@@ -207,8 +199,9 @@ impl Import {
 
     /// Runs the import. Validates the file and then the server before making any changes.
     async fn run(&self, notes: &mut Notes<'_>, stop: watch::Receiver<bool>) -> Result<Summary, CliError> {
-        let read = Arc::new(AtomicU64::new(0));
-        let (file, source) = self.open(notes, read.clone(), stop.clone()).await?;
+        let observed = Arc::new(Observations::default());
+        let (file, source) = self.open(notes, observed.clone(), stop.clone()).await?;
+        print_notices(&observed);
         let earlier = notes.load().await.map_err(|e| match &e {
             ProgressError::Malformed { path, .. } => self.trouble(Exit::Failed).because_of(&e).next(format!(
                 "remove {} if you do not need it, or choose another progress file: --resume FILE",
@@ -226,9 +219,9 @@ impl Import {
         let table = id.map_or_else(|| Table::named(self.table.as_str()), |id| Table::id(id.0));
         let job = Job {
             table: self.table.clone(),
-            key: self.key.clone(),
+            key: Some(self.read.fingerprint()),
             format: source.format(),
-            numbers: self.numbers,
+            numbers: self.read.numbers,
             file,
         };
         let (progress, resumed) = match self.resumable(&client, &table, notes, earlier, &job).await? {
@@ -245,16 +238,17 @@ impl Import {
             run: progress.run,
             began: progress.began,
             resumed,
-            file_bytes: file.bytes,
+            file_bytes: if observed.is_compressed.load(Relaxed) { 0 } else { file.bytes },
         };
         let ended = {
             let sending = send::send_all(run, source, meter.clone(), stop);
-            let watching = self.watch(&meter, &progress, notes, &read);
+            let watching = self.watch(&meter, &progress, notes, &observed);
             tokio::select! {
                 ended = sending => ended,
                 error = watching => return Err(self.cannot_note(&error)),
             }
         };
+        print_notices(&observed);
         let reached = match &ended {
             // The database was restored to an older state, so the saved progress is invalid. The
             // next run resends the same transactions; resending one that survived the restore has
@@ -273,7 +267,7 @@ impl Import {
     async fn open(
         &self,
         notes: &mut Notes<'_>,
-        read: Arc<AtomicU64>,
+        observed: Arc<Observations>,
         mut stop: watch::Receiver<bool>,
     ) -> Result<(FileFacts, Ahead), CliError> {
         let cannot_read = |e: io::Error| match e.kind() {
@@ -281,8 +275,8 @@ impl Import {
             io::ErrorKind::InvalidInput => self.trouble(Exit::Failed).because_of(&e),
             _ => self.trouble(Exit::Failed).because("cannot read the file").because_of(&e),
         };
-        let (facts, input): (_, Box<dyn Read + Send>) = if self.file.as_os_str() == "-" {
-            (FileFacts::default(), Box::new(io::stdin()))
+        let (facts, input) = if self.file.as_os_str() == "-" {
+            (FileFacts::default(), Input::Stream(Box::new(io::stdin())))
         } else {
             let mut file = File::open(&self.file).map_err(cannot_read)?;
             let is_file = file.metadata().map_err(cannot_read)?.is_file();
@@ -293,20 +287,17 @@ impl Import {
                 Notes::Cell(_) => FileFacts::of_all_copies(&mut file).map_err(cannot_read)?,
                 _ => FileFacts::of(&mut file).map_err(cannot_read)?,
             };
-            match notes {
-                Notes::File(_) if facts == FileFacts::default() => {
-                    *notes = Notes::None;
-                    (facts, Box::new(file))
-                }
-                _ => (facts, Box::new(file)),
+            if !is_file && matches!(notes, Notes::File(_)) {
+                *notes = Notes::None;
             }
+            (facts, if is_file { Input::File(file) } else { Input::Stream(Box::new(file)) })
         };
         // Do not read ahead on interactive input: the user expects each line to be processed at
         // once.
         let is_file = facts != FileFacts::default();
-        let (format, key, numbers) = (self.format, self.key.clone(), self.numbers);
+        let (name, options) = (self.file.clone(), self.read.clone());
         let looking = tokio::task::spawn_blocking(move || {
-            source::look_ahead(source::open(input, read, format, key.as_deref(), numbers)?, is_file)
+            source::look_ahead(source::open(input, &name, &options, &observed)?, is_file)
         });
         let looked = tokio::select! {
             looked = looking => looked.map_err(io::Error::from).and_then(|looked| looked),
@@ -323,10 +314,26 @@ impl Import {
                     the row's key, and --format",
                 )
         })?;
-        if source.format() == Format::Rows && self.format.is_none() && self.key.is_some() {
+        // `serve --import` has no flags, and always asks for numbers.
+        match (self.read.csv_flag().filter(|_| !matches!(notes, Notes::Cell(_))), source.format()) {
+            (Some(flag), Format::Jsonl) => {
+                return Err(CliError::new(Exit::Config, "cannot import")
+                    .because(format!("{flag} applies only to CSV"))
+                    .next(format!("omit {flag}, or add --format csv")));
+            }
+            (Some(_), Format::Rows) => output::err(format_args!(
+                "{} was written by `skein export`, so its values keep their types",
+                self.file.display()
+            )),
+            _ => {}
+        }
+        if source.format() == Format::Rows
+            && self.read.format != Some(FileFormat::Rows)
+            && !self.read.key.is_empty()
+        {
             output::err(format_args!(
                 "{} was written by `skein export`, so --key is ignored and the rows keep their keys and \
-                 values; use --format jsonl to import the lines themselves as values",
+                 values; to import JSON lines themselves as values, use --format jsonl",
                 self.file.display()
             ));
         }
@@ -375,7 +382,7 @@ impl Import {
         earlier: Option<Progress>,
         job: &Job,
     ) -> Result<Option<Progress>, CliError> {
-        let Some(earlier) = earlier else { return Ok(None) };
+        let Some(mut earlier) = earlier else { return Ok(None) };
         let rows = earlier.reached.rows;
         let start_over = |why: &str| {
             if rows != 0 {
@@ -386,6 +393,22 @@ impl Import {
             }
             Ok(None)
         };
+        // Skein 0.9 recorded only the key's field.
+        let options = ReadOptions {
+            key: earlier.job.key.iter().cloned().collect(),
+            numbers: earlier.job.numbers,
+            format: self.read.format,
+            ..ReadOptions::default()
+        };
+        let is_same_file = job.file == earlier.job.file && job.file != FileFacts::default();
+        if is_same_file && job.key == Some(options.fingerprint()) {
+            let path = self.file.clone();
+            let checked = tokio::task::spawn_blocking(move || source::is_literal(&path, &options)).await;
+            if !matches!(checked, Ok(Ok(true))) {
+                return start_over("Skein 0.9 read some of its rows differently");
+            }
+            earlier.job.key.clone_from(&job.key);
+        }
         if let Some(difference) = job.difference(&earlier.job) {
             return start_over(&format!("{difference} has changed"));
         }
@@ -485,14 +508,14 @@ impl Import {
         meter: &Meter,
         progress: &Progress,
         notes: &mut Notes<'_>,
-        read: &AtomicU64,
+        observed: &Observations,
     ) -> ProgressError {
         let bytes = progress.job.file.bytes;
         let bar = io::stderr().is_terminal().then(|| crate::progress::bar(bytes));
         let (mut saved, mut reported, started) = (Instant::now(), Instant::now(), Instant::now());
         loop {
             tokio::time::sleep(Duration::from_millis(200)).await;
-            let (rows, read) = (meter.rows(), read.load(Relaxed));
+            let (rows, read) = (meter.rows(), observed.read_bytes.load(Relaxed));
             match &bar {
                 Some(bar) => {
                     bar.set_position(read);

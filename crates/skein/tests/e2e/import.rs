@@ -1,6 +1,8 @@
 //! Tests of import and export, using real files and processes as well as a mock server with
 //! scripted failures.
 
+mod formats;
+
 use crate::support::{Server, get, put, run, run_with_input, said, skein};
 use std::collections::BTreeMap;
 use std::fs;

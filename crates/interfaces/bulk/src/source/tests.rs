@@ -1,12 +1,43 @@
 use super::*;
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use skein_model::TxClock;
 use std::io::Cursor;
 
-fn read(format: Format, numbers: bool, text: &[u8]) -> Vec<Result<(String, String), (u64, String)>> {
-    let mut source =
-        open(Box::new(Cursor::new(text.to_vec())), Arc::default(), Some(format), Some("id"), numbers)
-            .unwrap();
+mod formats;
+mod round_trips;
+mod tables;
+
+type Outcome = Result<(String, String), (u64, String)>;
+
+/// Opens a file as `skein import FLAGS NAME` does. The name `-` stands for standard input.
+fn open_with(
+    name: &str,
+    flags: &str,
+    bytes: &[u8],
+    observed: &Arc<Observations>,
+) -> io::Result<Box<dyn Source>> {
+    #[derive(clap::Parser)]
+    struct Command {
+        #[command(flatten)]
+        options: ReadOptions,
+    }
+    let command: Command =
+        clap::Parser::try_parse_from(["import"].into_iter().chain(flags.split_whitespace())).unwrap();
+    let stream = Cursor::new(bytes.to_vec());
+    let input = match name {
+        "-" => Input::Stream(Box::new(stream)),
+        _ => Input::File(Peekable::new(stream).spool()?),
+    };
+    open(input, Path::new(name), &command.options, observed)
+}
+
+/// The rows and bad lines of a file, and the notices, or the error that stops the import.
+fn import(name: &str, flags: &str, bytes: impl AsRef<[u8]>) -> Result<(Vec<Outcome>, String), String> {
+    let observed = Arc::default();
+    let mut source = open_with(name, flags, bytes.as_ref(), &observed).map_err(|error| error.to_string())?;
     let mut all = Vec::new();
-    while let Some(next) = source.next().unwrap() {
+    while let Some(next) = source.next().map_err(|error| error.to_string())? {
         all.push(match next {
             Ok(Row { key, value, .. }) => {
                 assert_eq!(value.content_type, ContentType::Json);
@@ -15,14 +46,29 @@ fn read(format: Format, numbers: bool, text: &[u8]) -> Vec<Result<(String, Strin
             Err(bad) => Err((bad.line, bad.reason)),
         });
     }
-    all
+    Ok((all, observed.take_notices().join("\n")))
 }
 
-fn lines(text: &str) -> Vec<Result<(String, String), (u64, String)>> {
-    read(Format::Jsonl, false, text.as_bytes())
+fn read(name: &str, flags: &str, bytes: impl AsRef<[u8]>) -> Vec<Outcome> {
+    import(name, flags, bytes).unwrap().0
 }
 
-fn ok(key: &str, value: &str) -> Result<(String, String), (u64, String)> {
+#[track_caller]
+fn assert_stops(name: &str, flags: &str, bytes: impl AsRef<[u8]>, parts: &[&str]) {
+    let error = import(name, flags, bytes).unwrap_err();
+    assert!(parts.iter().all(|part| error.contains(part)), "{error}");
+}
+
+fn lines(text: &str) -> Vec<Outcome> {
+    read("-", "--key id --format jsonl", text)
+}
+
+fn exported_row(line: u64, json: String) -> Result<Row, String> {
+    let bytes = Bytes::from(json);
+    exported::row(line, &bytes, str::from_utf8(&bytes).unwrap())
+}
+
+fn ok(key: &str, value: &str) -> Outcome {
     Ok((key.to_owned(), value.to_owned()))
 }
 
@@ -61,19 +107,9 @@ fn invalid_utf8_and_a_value_cut_short_are_bad_lines() {
     let mut text = b"{\"id\":\"\xff\"}\n{\"id\":1,\"x\":".to_vec();
     text.extend(std::iter::repeat_n(b'[', 100_000));
     text.push(b'\n');
-    let all = read(Format::Jsonl, false, &text);
-    assert_eq!(all[0], Err((1, "the line is not valid UTF-8 after byte 7".into())));
+    let all = read("-", "--key id", &text);
+    assert_eq!(all[0], Err((1, format!("the line is not valid UTF-8; {NAME_ENCODING}"))));
     assert!(matches!(&all[1], Err((2, why)) if why.starts_with("EOF")), "{:?}", all[1]);
-}
-
-#[test]
-fn a_line_past_the_limit_is_skipped_whole() {
-    let mut input = Cursor::new(b"aaaaaaaaaa\nbb\r\ncccc".to_vec());
-    let mut small = io::BufReader::with_capacity(3, &mut input);
-    assert!(matches!(read_line(&mut small, 4).unwrap(), LineRead::TooLong(10)));
-    assert!(matches!(read_line(&mut small, 4).unwrap(), LineRead::Line(l) if l == b"bb"));
-    assert!(matches!(read_line(&mut small, 4).unwrap(), LineRead::Line(l) if l == b"cccc"));
-    assert!(matches!(read_line(&mut small, 4).unwrap(), LineRead::End));
 }
 
 #[test]
@@ -89,7 +125,7 @@ fn keys_past_the_limit_are_bad_lines() {
 fn a_csv_row_becomes_an_object_of_strings() {
     let text = "\u{feff}id,name\n1,\"a, \"\"b\"\"\"\n2,x,y\n3,\"two\nlines\"\n4,z\n";
     assert_eq!(
-        read(Format::Csv, false, text.as_bytes()),
+        read("a.csv", "--key id", text),
         [
             ok("1", r#"{"id":"1","name":"a, \"b\""}"#),
             Err((3, "the line has 3 columns, but the header has 2".into())),
@@ -100,27 +136,8 @@ fn a_csv_row_becomes_an_object_of_strings() {
 }
 
 #[test]
-fn numbers_in_csv_become_numbers_only_when_json_writes_them_so() {
-    let text = "id,v\na,1.5\nb,007\nc,-2e3\nd, 4\ne,\nf,1e\n";
-    let values: Vec<String> = read(Format::Csv, true, text.as_bytes())
-        .into_iter()
-        .map(|r| r.unwrap().1.split_once("\"v\":").unwrap().1.trim_end_matches('}').to_owned())
-        .collect();
-    assert_eq!(values, ["1.5", "\"007\"", "-2e3", "\" 4\"", "\"\"", "\"1e\""]);
-}
-
-#[test]
 fn a_csv_without_the_key_column_is_refused_with_the_columns_it_has() {
-    let refused = open(
-        Box::new(Cursor::new(b"a,b\n1,2\n".to_vec())),
-        Arc::default(),
-        Some(Format::Csv),
-        Some("id"),
-        false,
-    )
-    .err()
-    .unwrap();
-    assert!(refused.to_string().contains("no column \"id\"; its columns are a, b"), "{refused}");
+    assert_stops("a.csv", "--key id", "a;b\n1;2\n", &["no column \"id\"; its columns are a, b"]);
 }
 
 #[test]
@@ -138,21 +155,29 @@ fn exported_lines_come_back_as_the_rows_they_were() {
         "\n",
         r#"{"keyBase64":"/w=","time":5,"value":1}"#,
     );
-    let mut source =
-        open(Box::new(Cursor::new(text)), Arc::default(), Some(Format::Rows), None, false).unwrap();
+    let mut source = open_with("-", "--format rows", text.as_bytes(), &Arc::default()).unwrap();
     let mut next = || source.next().unwrap().unwrap();
     let json = Value { content_type: ContentType::Json, bytes: Bytes::from_static(b"{\"x\": 1}") };
-    assert_eq!(next(), Ok(Row { line: 1, key: Bytes::from_static(b"a"), value: json, ttl: Some(None) }));
+    assert_eq!(
+        next(),
+        Ok(Row { line: 1, key: Bytes::from_static(b"a"), value: json, ttl: Some(None), part: None })
+    );
     let plain =
         Value { content_type: ContentType::Other("text/plain".into()), bytes: Bytes::from_static(b"hi") };
-    assert_eq!(next(), Ok(Row { line: 2, key: Bytes::from_static(b"\xff"), value: plain, ttl: Some(None) }));
+    assert_eq!(
+        next(),
+        Ok(Row { line: 2, key: Bytes::from_static(b"\xff"), value: plain, ttl: Some(None), part: None })
+    );
     let json = |text: &'static str| Value { content_type: ContentType::Json, bytes: text.into() };
     assert_eq!(
         next(),
-        Ok(Row { line: 3, key: Bytes::from_static(b"b"), value: json("null"), ttl: Some(None) })
+        Ok(Row { line: 3, key: Bytes::from_static(b"b"), value: json("null"), ttl: Some(None), part: None })
     );
     let alike = json(r#"{"contentType":"text/plain","base64":"aGk="}"#);
-    assert_eq!(next(), Ok(Row { line: 4, key: Bytes::from_static(b"c"), value: alike, ttl: Some(None) }));
+    assert_eq!(
+        next(),
+        Ok(Row { line: 4, key: Bytes::from_static(b"c"), value: alike, ttl: Some(None), part: None })
+    );
     assert!(matches!(next(), Err(BadLine { line: 5, reason }) if reason.contains("keyBase64")));
     assert!(matches!(next(), Err(BadLine { line: 6, reason }) if reason.contains("is not valid base64")));
 }
@@ -160,12 +185,13 @@ fn exported_lines_come_back_as_the_rows_they_were() {
 #[test]
 fn empty_keys_are_bad_lines() {
     assert_eq!(lines("{\"id\":\"\"}"), [Err((1, "\"id\" is empty".to_owned()))]);
-    let csv = read(Format::Csv, false, b"id,n\n,1\na,2\n");
+    let csv = read("a.csv", "--key id", b"id,n\n,1\na,2\n");
     assert_eq!(csv, [Err((2, "column \"id\" is empty".to_owned())), ok("a", r#"{"id":"a","n":"2"}"#)]);
 }
 
 fn opened(text: &str, key: Option<&str>) -> io::Result<Result<Ahead, Complaints>> {
-    look_ahead(open(Box::new(Cursor::new(text.to_owned())), Arc::default(), None, key, false)?, true)
+    let flags = key.map(|key| format!("--key {key}")).unwrap_or_default();
+    look_ahead(open_with("-", &flags, text.as_bytes(), &Arc::default())?, true)
 }
 
 #[test]
@@ -199,14 +225,8 @@ fn an_exported_value_comes_back_with_its_white_space() {
 
 #[test]
 fn without_a_key_the_message_names_what_could_be_one() {
-    for (text, format) in [("{\"iata\":1,\"name\":2}", None), ("iata,name\n1,2\n", Some(Format::Csv))] {
-        let input = Cursor::new(text);
-        let error = open(Box::new(input), Arc::default(), format, None, false)
-            .and_then(|it| look_ahead(it, true))
-            .err()
-            .unwrap()
-            .to_string();
-        assert!(error.contains("--key") && error.contains("iata, name"), "{error}");
+    for text in ["{\"iata\":1,\"name\":2}", "iata,name\n1,2\n"] {
+        assert_stops("-", "", text, &["--key", "iata, name"]);
     }
     assert!(opened("", None).unwrap().is_ok(), "an empty table was exported");
 }
@@ -225,9 +245,8 @@ fn a_file_begins_with_a_row_or_is_none() {
 
 #[test]
 fn a_ttl_that_was_set_in_the_future_starts_again() {
-    let ttl = |fields: &str| {
-        exported_row(1, format!(r#"{{"key":"k","value":1,{fields}}}"#).into()).map(|row| row.ttl)
-    };
+    let ttl =
+        |fields: &str| exported_row(1, format!(r#"{{"key":"k","value":1,{fields}}}"#)).map(|row| row.ttl);
     let (past, future) = (1_700_000_000_000_000u64, 9_000_000_000_000_000u64);
     for (fields, expected) in [
         (format!(r#""time":{past},"expires":{future}"#), Ttl::until(TxClock(future))),
@@ -242,8 +261,7 @@ fn a_ttl_that_was_set_in_the_future_starts_again() {
 #[test]
 fn an_edited_value_is_not_overridden_by_its_exact_bytes() {
     let exact = STANDARD.encode("[\n\"\\\" b\"]");
-    let parse =
-        |value| exported_row(1, format!(r#"{{"key":"a","value":{value},"valueBase64":"{exact}"}}"#).into());
+    let parse = |value| exported_row(1, format!(r#"{{"key":"a","value":{value},"valueBase64":"{exact}"}}"#));
     assert!(parse(r#"["\" b"]"#).is_ok());
     assert!(parse(r#"[ "\"b"]"#).unwrap_err().contains("differs"));
 }

@@ -3,7 +3,8 @@
 use super::parse_time;
 use crate::units::Span;
 use clap::Args;
-use skein_bulk::source::Format;
+use skein_bulk::export::ExportFormat;
+use skein_bulk::options::ReadOptions;
 use skein_model::{TableId, TxClock};
 use std::path::PathBuf;
 
@@ -11,8 +12,12 @@ use std::path::PathBuf;
 pub const IMPORT_HELP: &str = "\
 Examples:
   skein import fruit --key name fruit.jsonl
-  skein import 0x1 --key id --format csv --numbers people.csv
+  skein import visits --key user,day --numbers visits.csv.gz
   skein export fruit | skein import copy --create-table -
+
+Reads JSON Lines, JSON arrays, CSV, Parquet, and exports of MongoDB and DynamoDB, also if they are
+compressed with gzip or zstd. CSV values are strings unless --numbers or --type says otherwise, and
+an empty value without quotes is null.
 
 Invalid lines, such as rows without a key, are skipped and reported; all others are imported. If
 several rows have the same key, the last one is kept and the others are reported. In both cases, the
@@ -26,24 +31,20 @@ pub const EXPORT_HELP: &str = "\
 Examples:
   skein export fruit > fruit.jsonl
   skein export fruit --at 2026-01-31T12:00:00Z --out then.jsonl
+  skein export fruit --out fruit.parquet
 
-Each line is {\"key\":…,\"time\":…,\"value\":…}. `skein import` reads this format.
-A row with a TTL also has \"expires\", in microseconds, and \"idle\" if its TTL is sliding.";
+Each line is {\"key\":…,\"time\":…,\"value\":…}. A row with a TTL also has \"expires\", in microseconds,
+and \"idle\" if its TTL is sliding. CSV and Parquet have a column for each field, and need room in
+TMPDIR for a copy of the table. `skein import` reads all three formats.";
 
 /// Arguments of `skein import`.
 #[derive(Debug, Clone, Args)]
 pub struct ImportArgs {
     /// Table to load into: a name from the schema, or an ID such as 0x1
     pub table: String,
-    /// JSON field or CSV column to use as the row key; not needed for the output of `skein export`
-    #[arg(long, value_name = "FIELD", required_if_eq_any([("format", "jsonl"), ("format", "csv")]))]
-    pub key: Option<String>,
-    /// Format of the file [default: detected from its extension and first line]
-    #[arg(long)]
-    pub format: Option<Format>,
-    /// CSV: store fields that are valid JSON numbers as numbers, not as strings
-    #[arg(long)]
-    pub numbers: bool,
+    /// How to read the file
+    #[command(flatten)]
+    pub read: ReadOptions,
     /// Create the table if it does not exist, optionally with the given ID
     #[arg(long, value_name = "ID", num_args = 0..=1, require_equals = true)]
     pub create_table: Option<Option<TableId>>,
@@ -82,7 +83,10 @@ pub struct ExportArgs {
     /// [default: now]
     #[arg(long = "at", value_name = "TIMESTAMP", value_parser = parse_time)]
     pub until: Option<TxClock>,
-    /// Write only the values, one per line
+    /// Format of the output [default: as the extension of --out says, or jsonl]
+    #[arg(long)]
+    pub format: Option<ExportFormat>,
+    /// Write only the values, as JSON Lines
     #[arg(long)]
     pub values_only: bool,
     /// Output file, which is replaced only when the export is complete [default: standard output]

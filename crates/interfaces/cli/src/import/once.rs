@@ -5,12 +5,13 @@
 //! creates the key loads the file and updates the key periodically. If the updates stop for a
 //! while, another peer takes over.
 
-use super::{Import, Notes, format_of, report};
+use super::{Import, Notes, report};
 use crate::client::{Call, Connection, Target};
 use crate::error::{CliError, Exit};
 use crate::output;
 use http::{Method, StatusCode};
 use serde::{Deserialize, Serialize};
+use skein_bulk::options::ReadOptions;
 use skein_bulk::progress::{Progress, ProgressError};
 use skein_model::HostId;
 use std::path::PathBuf;
@@ -170,9 +171,7 @@ pub async fn load<F: Future<Output = Result<bool, String>>>(
         has_admin_url: false,
         table: load.table.clone(),
         create: Some(None),
-        key: Some(load.key.clone()),
-        format: format_of(&load.file),
-        numbers: true,
+        read: ReadOptions { key: vec![load.key.clone()], numbers: true, ..ReadOptions::default() },
         batch: 500,
         lanes: 4,
         retry_for: Duration::from_secs(60),

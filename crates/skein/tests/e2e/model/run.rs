@@ -482,15 +482,11 @@ impl Run {
 
     fn export_and_import(&mut self, table: Table) {
         self.cover("export and import", |key| key.0 == table);
-        let (name, began) = (&self.cells.name(table), self.cells.now);
+        let name = &self.cells.name(table);
         let exported = self.cells.command(&["export", name, "--out", "dump"]);
-        let done = self.cells.tick();
-        let is_hindered = |at| {
-            table == Table::Cache
-                || self.model.live(table, at).any(|(_, row)| matches!(row.body, Body::Large(_)))
-        };
+        self.cells.tick();
         let succeeds = exported.status.success();
-        assert!(if succeeds { !is_hindered(done) } else { is_hindered(began) }, "{}", said(&exported));
+        assert_eq!(succeeds, table != Table::Cache, "{}", said(&exported));
         if succeeds && 0 < self.cells.scratch.path().join("dump").metadata().unwrap().len() {
             // A table in a replication group cannot be emptied.
             if table != Table::Shared {

@@ -1,0 +1,66 @@
+//! The tabular form of an export, shared by its writer and its reader.
+//!
+//! Each top-level field of the values is a column. The other members of an exported line are in
+//! columns with the prefix `skein:`, and so is a value that is not such an object.
+//!
+//! A CSV cell shows its type without relying on quotes, which spreadsheets ignore. It is empty for
+//! an absent field, JSON for anything but a string, and otherwise the text. An apostrophe precedes
+//! text that could be taken for something else, including a formula (CWE-1236).
+
+use crate::json_text;
+
+/// The prefix of the columns that are not fields.
+pub const PREFIX: &str = "skein:";
+/// The column by which an export is recognised.
+pub const KEY: &str = "skein:key";
+/// The column for a value that is not split into fields.
+pub const VALUE: &str = "skein:value";
+/// Parquet only: an object with the JSON of those cells that their column's type cannot express
+/// exactly, which are nulls and some numbers.
+pub const EXACT: &str = "skein:exact";
+
+/// How the names of months begin in the languages of western Europe.
+const MONTHS: &str = "jan ene gen feb fev fév mar mär maa mrt apr abr avr may mai maj mei mag jun jui giu jul \
+    lug aug ago aoû sep set oct okt ott out nov dec dez dic déc";
+/// Words that spreadsheets or the reader take for Boolean values or null.
+const LITERALS: [&str; 13] = [
+    "true",
+    "false",
+    "null",
+    "wahr",
+    "falsch",
+    "vrai",
+    "faux",
+    "verdadero",
+    "verdadeiro",
+    "vero",
+    "falso",
+    "waar",
+    "onwaar",
+];
+
+/// Whether text needs an apostrophe to remain text.
+pub fn needs_apostrophe(text: &str) -> bool {
+    let (word, rest) = text.split_at(text.find(|c: char| !c.is_alphabetic()).unwrap_or(text.len()));
+    let is_date = || {
+        let word = word.to_lowercase();
+        rest.contains(|c: char| c.is_ascii_digit())
+            && rest.bytes().all(|byte| byte.is_ascii_digit() || b" -./,:".contains(&byte))
+            && MONTHS.split(' ').any(|month| word.starts_with(month))
+    };
+    let is_literal = || rest.trim().is_empty() && LITERALS.iter().any(|it| it.eq_ignore_ascii_case(word));
+    word.is_empty() || is_literal() || is_date()
+}
+
+/// Appends the JSON of a CSV cell that is not empty.
+pub fn push_cell(out: &mut Vec<u8>, cell: &str) {
+    if let Some(text) = cell.strip_prefix('\'') {
+        json_text::push(out, text);
+    } else if let Some(literal) = LITERALS[..3].iter().find(|it| it.eq_ignore_ascii_case(cell)) {
+        out.extend_from_slice(literal.as_bytes());
+    } else if !cell.starts_with(char::is_alphabetic) && json_text::is_valid(cell) {
+        out.extend_from_slice(cell.trim_ascii().as_bytes());
+    } else {
+        json_text::push(out, cell);
+    }
+}

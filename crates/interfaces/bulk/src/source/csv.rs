@@ -1,0 +1,209 @@
+//! Reads a table of text: CSV (RFC 4180) with any delimiter, and the text format of PostgreSQL's
+//! `COPY`. As in PostgreSQL's CSV, an empty value is null unless it is quoted.
+
+mod layout;
+mod records;
+mod types;
+
+pub use layout::{Layout, SAMPLE_BYTES};
+pub use types::ColumnTypes;
+
+use super::columns::{Cells, Columns};
+use super::input::Peekable;
+use super::{Format, NAME_ENCODING, Observations, Row, Source, clip, wrong_option};
+use crate::complaints::BadLine;
+use crate::flat;
+use crate::options::{DecimalMark, ReadOptions};
+use records::Records;
+use std::borrow::Cow;
+use std::io;
+use std::sync::Arc;
+
+/// How spreadsheets label a row of sums.
+const TOTALS: [&str; 7] = ["total", "totals", "grand total", "sum", "summe", "gesamt", "totale"];
+
+pub struct Csv {
+    records: Records<Peekable>,
+    layout: Layout,
+    types: ColumnTypes,
+    columns: Columns,
+    cells: Cells,
+    observed: Arc<Observations>,
+    /// Whether the text was converted to UTF-8, which replaces invalid bytes with U+FFFD.
+    is_transcoded: bool,
+    /// Whether the user has yet to say what a backslash means.
+    is_backslash_ambiguous: bool,
+    /// Whether the user has yet to say or be told what happens to spaces around values.
+    reports_spaces: bool,
+    /// The line of the latest row, if that is labelled like a row of sums.
+    totals_line: Option<u64>,
+}
+
+impl Csv {
+    pub fn open(
+        text: Peekable,
+        layout: Layout,
+        types: ColumnTypes,
+        options: &ReadOptions,
+        observed: &Arc<Observations>,
+    ) -> io::Result<Csv> {
+        let (dialect, header_line) = (layout.dialect, layout.header_line);
+        if layout.has_title {
+            observed.notice(format!("skipped the lines above the header, which is on line {header_line}"));
+        }
+        let columns = Columns::new(layout.names.clone(), options, observed)?;
+        if dialect.delimiter != b','
+            || layout.has_title
+            || layout.is_header_padded
+            || columns.names != layout.names
+        {
+            observed.interpret();
+        }
+        Ok(Csv {
+            records: Records::new(text, dialect),
+            types,
+            columns,
+            cells: Cells::default(),
+            observed: observed.clone(),
+            is_transcoded: options.encoding.as_ref().is_some_and(|name| name != "UTF-8"),
+            is_backslash_ambiguous: dialect.delimiter == b'\t'
+                && !dialect.is_postgres
+                && options.format.is_none(),
+            reports_spaces: options.spaces.is_none() && !dialect.is_postgres,
+            totals_line: None,
+            layout,
+        })
+    }
+
+    /// Converts the current record.
+    fn row(&mut self) -> Result<Row, String> {
+        let (record, layout) = (&self.records.record, &self.layout);
+        layout.check(record).inspect_err(|_| self.observed.interpret())?;
+        let is_export = self.format() == Format::Rows;
+        let (mut is_literal, mut has_unnamed) = (!record.is_padded, false);
+        self.cells.clear();
+        let mut cells = record.cells();
+        for (at, name) in self.columns.names.iter().enumerate() {
+            let cell = cells.next();
+            let content =
+                cell.and_then(|cell| if is_export { Some(cell.bytes) } else { layout.content(cell) });
+            is_literal &=
+                content.is_some_and(|bytes| cell.is_some_and(|cell| cell.bytes.len() == bytes.len()));
+            if self.reports_spaces && !is_export && cell.is_some_and(|cell| cell.is_padded()) {
+                self.reports_spaces = false;
+                let (done, other) = if layout.trims { ("removed", "keep") } else { ("kept", "trim") };
+                self.observed.notice(format!(
+                    "{done} the spaces around unquoted values, first in column {name:?} on line {}; to {other} \
+                     them, add --spaces {other}",
+                    record.line
+                ));
+            }
+            let out = &mut self.cells.json;
+            match content {
+                None | Some([]) if name.is_empty() => is_literal = false,
+                Some([]) if is_export => {}
+                None => out.extend_from_slice(b"null"),
+                Some(_) if name.is_empty() && std::mem::replace(&mut has_unnamed, true) => {
+                    return Err(
+                        "the line has values in several columns without a name; name them in the header"
+                            .into(),
+                    );
+                }
+                Some(bytes) => {
+                    let bytes = if layout.dialect.is_postgres { unescape(bytes) } else { bytes.into() };
+                    let text = str::from_utf8(&bytes)
+                        .map_err(|_| format!("column {name:?} is not valid UTF-8; {NAME_ENCODING}"))?;
+                    if self.is_transcoded && text.contains('\u{fffd}') {
+                        return Err(format!(
+                            "column {name:?} is not valid in the encoding that --encoding names"
+                        ));
+                    } else if is_export {
+                        // A spreadsheet that saves with semicolons also writes decimal commas.
+                        let number = (layout.dialect.delimiter == b';')
+                            .then(|| types::number(text, DecimalMark::Comma));
+                        flat::push_cell(out, number.flatten().as_deref().unwrap_or(text));
+                    } else {
+                        let pushed = self.types.push(out, at, text);
+                        is_literal &= pushed.map_err(|wanted| format!("column {name:?} is not {wanted}"))?;
+                    }
+                }
+            }
+            self.cells.end_cell();
+        }
+        if !is_literal {
+            self.observed.interpret();
+        }
+        let label = record.cells().map(|cell| cell.bytes.trim_ascii()).find(|bytes| !bytes.is_empty());
+        let is_totals =
+            label.is_some_and(|label| TOTALS.iter().any(|it| label.eq_ignore_ascii_case(it.as_bytes())));
+        let row = self.columns.row(record.line, &self.cells)?;
+        self.totals_line = (is_totals && !is_export).then_some(record.line);
+        Ok(row)
+    }
+
+    /// Stops at a value that PostgreSQL could have written, and would then mean something else.
+    fn check_backslashes(&self) -> io::Result<()> {
+        let record = &self.records.record;
+        let is_escaped = |bytes: &[u8]| {
+            let mut escapes = 0;
+            let mut rest = bytes;
+            while let Some(at) = memchr::memchr(b'\\', rest) {
+                if rest.get(at + 1).is_none_or(|next| !b"\\bfnrtv".contains(next)) {
+                    return bytes == b"\\N";
+                }
+                (escapes, rest) = (escapes + 1, &rest[at + 2..]);
+            }
+            0 < escapes
+        };
+        let Some(cell) = record.cells().find(|cell| !cell.is_quoted && is_escaped(cell.bytes)) else {
+            return Ok(());
+        };
+        Err(wrong_option(format!(
+            "line {} has the value {}, whose backslash could be an escape; add --format postgres if psql wrote \
+             the file, and otherwise --format tsv",
+            record.line,
+            clip(&String::from_utf8_lossy(cell.bytes))
+        )))
+    }
+}
+
+impl Source for Csv {
+    fn next(&mut self) -> io::Result<Option<Result<Row, BadLine>>> {
+        if !self.layout.next_row(&mut self.records)? {
+            if let Some(line) = self.totals_line.take() {
+                self.observed
+                    .notice(format!("line {line} looks like a row of totals, and was read as a row"));
+            }
+            return Ok(None);
+        }
+        if self.is_backslash_ambiguous && self.format() != Format::Rows {
+            self.check_backslashes()?;
+        }
+        let line = self.records.record.line;
+        Ok(Some(self.row().map_err(|reason| BadLine { line, reason })))
+    }
+
+    fn format(&self) -> Format {
+        self.columns.format(Format::Csv)
+    }
+}
+
+/// Resolves the backslash escapes that `COPY TO` writes.
+fn unescape(bytes: &[u8]) -> Cow<'_, [u8]> {
+    if !bytes.contains(&b'\\') {
+        return bytes.into();
+    }
+    let (mut bytes, mut plain) = (bytes.iter().copied(), Vec::new());
+    while let Some(byte) = bytes.next() {
+        plain.push(match (byte == b'\\').then(|| bytes.next()).flatten() {
+            Some(b'b') => 8,
+            Some(b'f') => 12,
+            Some(b'n') => b'\n',
+            Some(b'r') => b'\r',
+            Some(b't') => b'\t',
+            Some(b'v') => 11,
+            escaped => escaped.unwrap_or(byte),
+        });
+    }
+    plain.into()
+}

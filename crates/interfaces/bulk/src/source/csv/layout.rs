@@ -1,0 +1,227 @@
+//! Finds the delimiter and the header of a table.
+//!
+//! No statistics are needed, because the user has named a column: the header is a record that has
+//! the key's column, and the delimiter is the one that yields such a record.
+
+use super::records::{Cell, Dialect, Record, Records};
+use crate::options::{FileFormat, ReadOptions, Spaces};
+use crate::source::columns::{has_key, is_export};
+use crate::source::{NAME_ENCODING, malformed, no_key, some, wrong_option};
+use std::io::{self, Read};
+
+/// How much of a file is examined, in bytes.
+pub const SAMPLE_BYTES: usize = 256 << 10;
+/// The header must be among this many records.
+const RECORDS_MAX: usize = 50;
+
+/// The structure of a table.
+#[derive(Debug)]
+pub struct Layout {
+    pub dialect: Dialect,
+    /// The line of the header, or 0 if there is none.
+    pub header_line: u64,
+    /// Whether lines with content precede the header.
+    pub has_title: bool,
+    /// The column names, which may be empty.
+    pub names: Vec<String>,
+    /// Whether the header has spaces around any name.
+    pub is_header_padded: bool,
+    /// Whether to remove the spaces around unquoted values.
+    pub trims: bool,
+    /// The unquoted text that stands for null.
+    null: String,
+}
+
+/// A record in the sample.
+struct SampleRecord {
+    line: u64,
+    names: Vec<String>,
+    has_stray_quote: bool,
+    /// Whether a space follows every delimiter.
+    is_spaced: bool,
+    is_padded: bool,
+}
+
+impl SampleRecord {
+    fn new(record: &Record) -> SampleRecord {
+        let is_spaced =
+            |cell: Cell<'_>| if cell.is_quoted { record.is_padded } else { cell.bytes.starts_with(b" ") };
+        let mut later = record.cells().skip(1).filter(|cell| !cell.bytes.is_empty()).peekable();
+        SampleRecord {
+            line: record.line,
+            names: record.names(),
+            has_stray_quote: record.has_stray_quote,
+            is_spaced: later.peek().is_some() && later.all(is_spaced),
+            is_padded: record.is_padded || record.cells().any(|cell| cell.is_padded()),
+        }
+    }
+
+    /// The number of cells with content.
+    fn filled(&self) -> usize {
+        self.names.iter().filter(|name| !name.is_empty()).count()
+    }
+}
+
+/// The first records, as one delimiter splits them.
+struct Reading {
+    dialect: Dialect,
+    records: Vec<SampleRecord>,
+}
+
+impl Reading {
+    fn new(sample: &[u8], delimiter: u8, options: &ReadOptions) -> Reading {
+        let has_null = || sample.split(|byte| b"\t\r\n".contains(byte)).any(|cell| cell == b"\\N");
+        let is_postgres = match options.format {
+            None => delimiter == b'\t' && has_null(),
+            Some(format) => format == FileFormat::Postgres,
+        };
+        let dialect = Dialect { delimiter, is_postgres };
+        let (mut parser, mut records) = (Records::new(sample, dialect), Vec::new());
+        // The sample may end within a quoted field. The import itself reports a real error.
+        while records.len() < RECORDS_MAX && parser.advance().unwrap_or(false) {
+            if options.header_line.is_none_or(|line| line <= parser.record.line) {
+                records.push(SampleRecord::new(&parser.record));
+            }
+        }
+        Reading { dialect, records }
+    }
+
+    /// The position of the header or, with `--columns`, of the first record.
+    fn first(&self, options: &ReadOptions) -> Option<usize> {
+        let first = self.records.first()?;
+        if !options.columns.is_empty() {
+            return (first.names.len() == options.columns.len()).then_some(0);
+        }
+        let count = if options.header_line.is_some() { 1 } else { self.records.len() };
+        let is_candidate =
+            |at: &usize| !self.records[*at].has_stray_quote && has_key(&self.records[*at].names, options);
+        // A title such as "Sorted by,id" is shorter than the record that follows it.
+        let is_whole = |at: &usize| {
+            self.records.get(at + 1).is_none_or(|next| next.filled() <= self.records[*at].filled())
+        };
+        let mut candidates = (0..count).filter(is_candidate);
+        candidates.clone().find(is_whole).or_else(|| candidates.next())
+    }
+}
+
+impl Layout {
+    /// Examines the beginning of a file.
+    pub fn find(sample: &[u8], options: &ReadOptions) -> io::Result<Layout> {
+        let delimiters = match (options.delimiter, options.format) {
+            (Some(delimiter), _) => vec![delimiter],
+            (None, Some(FileFormat::Tsv | FileFormat::Postgres)) => vec![b'\t'],
+            (None, _) => b",;\t|".to_vec(),
+        };
+        let readings = Vec::from_iter(delimiters.iter().map(|it| Reading::new(sample, *it, options)));
+        let found = Vec::from_iter(readings.iter().filter_map(|it| Some((it, it.first(options)?))));
+        let width = |(reading, at): &(&Reading, usize)| reading.records[*at].names.len();
+        let widest = found.iter().map(width).max().ok_or_else(|| no_header(sample, &readings, options))?;
+        let found = Vec::from_iter(found.into_iter().filter(|it| width(it) == widest));
+        let (reading, at) = found[0];
+        if let Some((other, _)) = found.get(1).filter(|_| 1 < widest) {
+            let [one, other] = [reading, *other].map(|it| char::from(it.dialect.delimiter));
+            return Err(wrong_option(format!(
+                "both {one:?} and {other:?} could separate the columns; choose one with --delimiter"
+            )));
+        }
+        let (first, title) = (&reading.records[at], &reading.records[..at]);
+        let is_like_row =
+            |it: &&SampleRecord| 1 < widest && it.names.len() == widest && it.filled() == first.filled();
+        if let Some(row) = title.iter().find(is_like_row) {
+            return Err(wrong_option(format!(
+                "line {} looks like a row, but the header is on line {1}; to skip all lines above the \
+                 header, add --header-line {1}",
+                row.line, first.line
+            )));
+        }
+        let has_header = options.columns.is_empty() || options.header_line.is_some();
+        let mut names = if options.columns.is_empty() { &first.names } else { &options.columns }.clone();
+        if names.iter().any(|name| name.contains('\u{fffd}')) {
+            return Err(wrong_option(format!("line {} is not valid text; {NAME_ENCODING}", first.line)));
+        }
+        if is_export(&names) {
+            names.iter_mut().filter(|name| name.starts_with('\'')).for_each(|name| _ = name.remove(0));
+        }
+        let is_spaced = reading.records[at..].iter().take(2).any(|record| record.is_spaced);
+        let null = if reading.dialect.is_postgres { "\\N" } else { "" };
+        Ok(Layout {
+            dialect: reading.dialect,
+            header_line: if has_header { first.line } else { 0 },
+            has_title: !title.is_empty(),
+            is_header_padded: has_header && first.is_padded,
+            trims: options.spaces.map_or(is_spaced && !reading.dialect.is_postgres, |it| it == Spaces::Trim),
+            null: options.null.clone().unwrap_or_else(|| null.to_owned()),
+            names,
+        })
+    }
+
+    /// Advances to the next record after the header.
+    pub fn next_row(&self, records: &mut Records<impl Read>) -> io::Result<bool> {
+        while records.advance()? {
+            let record = &records.record;
+            if record.line <= self.header_line {
+                continue;
+            } else if record.has_stray_quote {
+                return Err(malformed(format!(
+                    "there is text after the closing quote of a field in the row on line {}; escape quotes \
+                     within a field by doubling them",
+                    record.line
+                )));
+            }
+            let is_end_mark = record.cells().map(|cell| cell.bytes).eq([&b"\\."[..]]);
+            if !(self.dialect.is_postgres && is_end_mark) {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    /// Checks that a record is a row. Cells for unnamed columns at the end are optional.
+    pub fn check(&self, record: &Record) -> Result<(), String> {
+        let (cells, columns) = (record.cells().len(), self.names.len());
+        if self.names.get(cells..).is_none_or(|missing| missing.iter().any(|name| !name.is_empty())) {
+            let plural = if cells == 1 { "" } else { "s" };
+            return Err(format!("the line has {cells} column{plural}, but the header has {columns}"));
+        }
+        let is_header =
+            record.cells().zip(&self.names).all(|(cell, name)| cell.bytes.trim_ascii() == name.as_bytes());
+        if is_header && 1 < columns && !is_export(&self.names) {
+            return Err("the line repeats the header".to_owned());
+        }
+        Ok(())
+    }
+
+    /// The content of a cell, or `None` if it is null.
+    pub fn content<'a>(&self, cell: Cell<'a>) -> Option<&'a [u8]> {
+        let bytes = if self.trims && !cell.is_quoted { cell.bytes.trim_ascii() } else { cell.bytes };
+        (cell.is_quoted || bytes != self.null.as_bytes()).then_some(bytes)
+    }
+}
+
+/// Explains why no record is the header.
+fn no_header(sample: &[u8], readings: &[Reading], options: &ReadOptions) -> io::Error {
+    if sample.contains(&0) {
+        return wrong_option(
+            "the file is not UTF-8 text; if it is UTF-16, add --encoding utf-16le".to_owned(),
+        );
+    }
+    let records = readings.iter().flat_map(|reading| reading.records.iter().take(5));
+    let Some(widest) = records.min_by_key(|record| (std::cmp::Reverse(record.filled()), record.line)) else {
+        return malformed("the file has no header; it is empty, or a quote is not closed".to_owned());
+    };
+    let (line, names) = (widest.line, &widest.names);
+    if !options.columns.is_empty() {
+        let (found, named) = (names.len(), options.columns.len());
+        return wrong_option(format!(
+            "line {line} has {found} columns, but --columns names {named}; check --columns and --delimiter"
+        ));
+    } else if options.key.is_empty() {
+        return no_key("column", names);
+    }
+    let remedy = match names.iter().any(|name| name.contains('\u{fffd}')) {
+        true => NAME_ENCODING,
+        false => "check --key and --delimiter or, if the file has no header, name its columns with --columns",
+    };
+    let key = options.key.join(",");
+    wrong_option(format!("the header has no column {key:?}; its columns are {}; {remedy}", some(names)))
+}

@@ -1,0 +1,183 @@
+//! CSV as spreadsheets, psql and people write it.
+
+use super::*;
+
+fn values(name: &str, flags: &str, text: &str) -> Vec<String> {
+    read(name, flags, text).into_iter().map(|row| row.unwrap().1).collect()
+}
+
+#[test]
+fn variations_of_a_table_give_the_rows_of_the_clean_one() {
+    let clean = [ok("1", r#"{"id":"1","name":"Åsa, B"}"#), ok("2", r#"{"id":"2","name":"Bo"}"#)];
+    for text in [
+        "id,name\n1,\"Åsa, B\"\n2,Bo",
+        "\u{feff}id;name\r\n1;Åsa, B\r\n2;Bo\r\n;\r\n;\r\n",
+        "\u{feff}\"id\";\"name\"\r\"1\";\"Åsa, B\"\r\"2\";\"Bo\"\r",
+        "id\tname\n1\tÅsa, B\n\n   \n2\tBo\n",
+        "id|name|\n1|Åsa, B|\n2|Bo\n",
+        "id, name\n1, \"Åsa, B\" \n2, Bo\n",
+        "id,name\n1, \"Åsa, B\"\n2, Bo\n",
+        "ID ,name \n1,\"Åsa, B\"\n2,Bo\n",
+        "sep=;\nid;name\n1;Åsa, B\n2;Bo\n",
+        "\"Staff\" in May,\n\nid,name\n1,\"Åsa, B\"\n2,Bo\n",
+        "id\nid,name\n1,\"Åsa, B\"\n2,Bo\n",
+    ] {
+        for name in ["staff.CSV", "staff.txt", "-"] {
+            assert_eq!(read(name, "--key id", text), clean, "{text:?}");
+        }
+    }
+}
+
+#[test]
+fn what_was_skipped_or_changed_is_reported() {
+    for (text, notice) in [
+        ("Staff\nid,a\n1,x\n", "header, which is on line 2"),
+        ("Id,a\n1,x\n", "column \"Id\" is stored as \"id\""),
+        ("id, a\n1, x\n", "--spaces keep"),
+        ("id,a\n1,x\n2, y\n", "kept the spaces around unquoted values, first in column \"a\" on line 3"),
+        ("id,a\n1,5\nTotal,5\n", "line 3 looks like a row of totals"),
+    ] {
+        let (_, notices) = import("a.csv", "--key id", text).unwrap();
+        assert!(notices.contains(notice), "{notices}");
+    }
+    assert_eq!(
+        import("a.csv", "--key id", "id,a\n1,\" x\"\n").unwrap(),
+        (vec![ok("1", r#"{"id":"1","a":" x"}"#)], String::new())
+    );
+}
+
+#[test]
+fn an_ambiguous_table_stops_with_the_flag_that_settles_it() {
+    for (flags, text, flag, value) in [
+        ("--key id", "7,x\nid,a\n1,y\n", "--header-line 2", r#"{"id":"1","a":"y"}"#),
+        ("--key id", "id,a;id\n1,y;2\n", "--delimiter", r#"{"id,a":"1,y","id":"2"}"#),
+        ("--key id --numbers", "id;a\nk;1.234\n", "--decimal comma", r#"{"id":"k","a":1234}"#),
+        ("--key id --numbers", "id;a\nk;1,234\n", "--decimal comma", r#"{"id":"k","a":1.234}"#),
+        ("--key id", "id\ta\n1\tC:\\new\n", "--format tsv", r#"{"id":"1","a":"C:\\new"}"#),
+        ("--key id", "id\ta\n1\tC:\\new\n", "--format postgres", r#"{"id":"1","a":"C:\new"}"#),
+        ("--key id", "1\ty\n", "--columns", r#"{"id":"1","a":"y"}"#),
+    ] {
+        assert_stops("-", flags, text, &[flag]);
+        let argument = [("--delimiter", ";"), ("--columns", "id,a")]
+            .iter()
+            .find(|it| it.0 == flag)
+            .map_or("", |it| it.1);
+        assert_eq!(values("-", &format!("{flags} {flag} {argument}"), text), [value]);
+    }
+}
+
+#[test]
+fn a_column_has_one_type_even_if_its_last_value_decides() {
+    let mut text = "id,zip,sku,price\n".to_owned() + &"a,90210,12e4,9.50\n".repeat(20_000);
+    text.push_str("b,01234,\"12e4\",\n");
+    for name in ["a.csv", "-"] {
+        let (rows, notices) = import(name, "--key id --numbers", &text).unwrap();
+        assert_eq!(rows.len(), 20_001);
+        assert_eq!(rows[0], ok("a", r#"{"id":"a","zip":"90210","sku":"12e4","price":9.50}"#));
+        assert_eq!(rows[20_000], ok("b", r#"{"id":"b","zip":"01234","sku":"12e4","price":null}"#));
+        assert!(
+            notices.contains("column \"zip\" is stored as text, because line 20002 has \"01234\""),
+            "{notices}"
+        );
+    }
+}
+
+#[test]
+fn skipped_lines_do_not_decide_a_type_and_amounts_are_reported() {
+    let (rows, notices) = import("-", "--key id --numbers", "id,weight,price\n,kg,\nk,5,$7\n").unwrap();
+    assert_eq!(rows[1], ok("k", r#"{"id":"k","weight":5,"price":"$7"}"#));
+    assert!(notices.starts_with("column \"price\" is stored as text, because line 3 has"), "{notices}");
+}
+
+#[test]
+fn numbers_are_read_in_the_convention_of_the_file() {
+    let text = "id;a;b\nk;-1.234,5;1.000\nl;1\u{a0}000,25;7\n";
+    assert_eq!(
+        values("-", "--key id --numbers", text),
+        [r#"{"id":"k","a":-1234.5,"b":1000}"#, r#"{"id":"l","a":1000.25,"b":7}"#]
+    );
+    assert_eq!(
+        values("-", "--key id --numbers --decimal comma", "id,a\nk,\"7,25\"\n"),
+        [r#"{"id":"k","a":7.25}"#]
+    );
+    for text in ["007", "+47", "1e", "1.2.3", "12,34,5", "-", "0x1"] {
+        let value = format!(r#"{{"id":"k","a":"{text}"}}"#);
+        assert_eq!(values("-", "--key id --numbers", &format!("id;a\nk;{text}\n")), [value]);
+    }
+}
+
+#[test]
+fn null_differs_from_the_empty_string() {
+    let expected = [r#"{"id":"1","a":null,"b":"","c":"NULL"}"#];
+    assert_eq!(values("-", "--key id", "id,a,b,c\n1,,\"\",NULL\n"), expected);
+    assert_eq!(values("-", "--key id --null NULL", "id,a,b,c\n1,NULL,,\"NULL\"\n"), expected);
+    assert_eq!(values("-", "--key id --columns id,a,b,c", "1\t\\N\t\tNULL\n\\.\n"), expected);
+    assert_eq!(
+        values("-", "--key id", "id\ta\tb\n1\t\\N\t\"x\\ty\\\\N\n"),
+        [r#"{"id":"1","a":null,"b":"\"x\ty\\N"}"#]
+    );
+}
+
+#[test]
+fn declared_types_are_enforced() {
+    let text =
+        "id,n,b,t,j\n1,\"5\",t,2026-01-31 12:00:00.5+01,\"{\"\"a\"\": 1}\"\n2,x,,,\n3,,,2026-01-31 12:00,\n";
+    let rows = read("-", "--key id --type n=number --type b=boolean --type t=timestamp --type j=json", text);
+    assert_eq!(
+        rows[0],
+        ok("1", r#"{"id":"1","n":5,"b":true,"t":"2026-01-31T11:00:00.500000Z","j":{"a": 1}}"#)
+    );
+    assert_eq!(rows[1], Err((3, "column \"n\" is not a number".to_owned())));
+    assert!(matches!(&rows[2], Err((4, why)) if why.contains("with an offset")), "{rows:?}");
+}
+
+#[test]
+fn errors_have_the_line_that_an_editor_shows() {
+    for end in ["\n", "\r\n", "\r"] {
+        // The rows fill several buffers, so that some line break is split between two of them.
+        let rows = format!("k,\"a{end}b\"{end}{end}kk,c{end}").repeat(10_000);
+        let text = format!("Title{end}id,name{end}{rows}3,Cy,extra{end}id,name");
+        let bad = Vec::from_iter(read("a.csv", "--key id", text).into_iter().filter_map(Result::err));
+        let reasons = ["the line has 3 columns, but the header has 2", "the line repeats the header"];
+        assert_eq!(bad, [(40_003, reasons[0].to_owned()), (40_004, reasons[1].to_owned())]);
+    }
+}
+
+#[test]
+fn a_quote_that_would_swallow_rows_stops_the_import() {
+    assert_stops("a.csv", "--key id", "id,size\n1,\"5 in\n2,7 in\n", &["line 2 has no closing quote"]);
+    assert_stops(
+        "a.csv",
+        "--key id",
+        "id,size\n1,\"5 in\n2,\"7 in\n",
+        &["text after the closing quote", "line 2"],
+    );
+    assert_stops("a.csv", "--key id", "id,size\n1,\"5 in\n2,\"7 in\"\n", &["text after the closing quote"]);
+    assert_eq!(values("a.csv", "--key id", "id,size\n1,5\" pipe\n"), [r#"{"id":"1","size":"5\" pipe"}"#]);
+}
+
+#[test]
+fn other_encodings_need_a_mark_or_a_name() {
+    let expected = [ok("1", r#"{"id":"1","a":"på"}"#)];
+    let utf16 = Vec::from_iter("\u{feff}id\ta\r\n1\tpå\r\n".encode_utf16().flat_map(u16::to_le_bytes));
+    assert_eq!(read("a.txt", "--key id", &utf16), expected);
+    assert_stops("a.txt", "--key id", &utf16[2..], &["--encoding utf-16le"]);
+    let latin = b"id;a\n1;p\xe5\n";
+    assert!(matches!(&read("a.csv", "--key id", latin)[..], [Err((2, why))] if why.contains("--encoding")));
+    assert_eq!(read("a.csv", "--key id --encoding latin1", latin), expected);
+    assert!(read("a.csv", "--key id --encoding shift_jis", latin)[0].is_err());
+}
+
+#[test]
+fn only_a_table_that_needs_no_interpretation_is_literal() {
+    let dir = tempfile::tempdir().unwrap();
+    let options = ReadOptions { key: vec!["id".to_owned()], numbers: true, ..ReadOptions::default() };
+    let is_literal = |text: &str| {
+        std::fs::write(dir.path().join("a.csv"), text).unwrap();
+        is_literal(&dir.path().join("a.csv"), &options).unwrap()
+    };
+    assert!(is_literal("\u{feff}id,a,n\r\nk,\"x, y\",1.5\r\n"));
+    for text in ["id,a\nk,\n", "id, a\nk,x\n", "id,a\nk, \"x\"\n", "id,a\nk,1\nl,01\n", "id,a\nk,x\nid,a\n"] {
+        assert!(!is_literal(text), "{text:?}");
+    }
+}

@@ -185,7 +185,7 @@ macro_rules! pages {
 }
 
 pages!(tutorial in "tutorials": tour app notebook grow regions kubernetes);
-pages!(recipe in "recipes": session_store lock job_queue change_feed);
+pages!(recipe in "recipes": session_store lock job_queue change_feed from_postgresql from_redis);
 
 /// The procedures in the guides for operators.
 mod runbook {
@@ -262,10 +262,14 @@ fn follow(path: &str) {
     let skein = std::env::var_os("SKEIN").map_or(binaries().join("skein"), |it| repository().join(it));
     std::os::unix::fs::symlink(skein, bin.path().join("skein")).unwrap();
     let search_path = format!("{}:{}", bin.path().display(), std::env::var("PATH").unwrap());
+    // PostgreSQL does not run as root.
+    let is_unprivileged = page.lines().any(|line| remark(line, "user") == Some("unprivileged"));
+    let as_user = if is_unprivileged { "unshare --map-user=65534 --map-group=65534" } else { "" };
+    let start = format!(r#"ip link set lo up && exec {as_user} bash "$@""#);
     let shell = || {
         let mut shell = without_settings(Command::new("unshare"));
         shell.args(["--map-root-user", "--net", "--pid", "--mount-proc", "--kill-child"]);
-        shell.args(["sh", "-c", r#"ip link set lo up && exec bash "$@""#, "sh"]);
+        shell.args(["sh", "-c", &start, "sh"]);
         shell.current_dir(scratch.path()).env("PATH", &search_path).env("CHECKOUT", repository());
         shell
     };

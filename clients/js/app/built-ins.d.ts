@@ -3,6 +3,12 @@
 /** Rejects the call with a status from 400 to 499. The current transaction writes nothing. */
 declare function refuse(status: number, detail?: string): never;
 
+/** A JSON number that a double cannot hold. Arithmetic rounds it; writing it back does not. */
+declare class ExactNumber extends Number {
+  constructor(text: string);
+  readonly text: string;
+}
+
 interface Uint8Array {
   toHex(): string;
   toBase64(options?: { alphabet?: "base64" | "base64url"; omitPadding?: boolean }): string;

@@ -8,7 +8,7 @@ export type Key = string | number | bigint | Uint8Array;
 export type Duration = string;
 /** A binary value, with its media type. */
 export type Bytes = Uint8Array & { contentType?: string };
-export type IndexValue = string | number | boolean | Date;
+export type IndexValue = string | number | bigint | boolean | Date | ExactNumber;
 
 /** A row from a scan or a query. For keys that are not UTF-8, add `Uint8Array` to K. */
 export interface Row<T = unknown, K = string> {
@@ -132,9 +132,11 @@ export type JsonForm<T> = T extends Date | Uint8Array
   ? string
   : T extends string | number | boolean
     ? T
-    : T extends object
-      ? { [K in keyof T]: JsonForm<T[K]> }
-      : T;
+    : T extends bigint | ExactNumber
+      ? T | number
+      : T extends object
+        ? { [K in keyof T]: JsonForm<T[K]> }
+        : T;
 
 /** The recorded result of a step. A `Date` becomes text, and bytes within JSON become Base64. */
 export type Recorded<T> = T extends Uint8Array ? T : JsonForm<T>;

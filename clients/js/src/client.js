@@ -21,6 +21,7 @@ import { checkOptions, checkReadOptions, microsOf } from "./values.js";
 /** @import { TableSettings } from "./schema.js" */
 /** @import { AnyTable, ReadOptions } from "./table.js" */
 /** @import { TransactOptions, Transaction } from "./transaction.js" */
+/** @import { Timestamp } from "./values.js" */
 
 /**
  * @typedef {object} ConnectOptions
@@ -178,12 +179,13 @@ export class Client {
 
   /**
    * Returns a transaction's commit timestamp, or null if it will never commit. This call aborts an
-   * undecided transaction.
-   * @param {string} id @param {CallOptions} [options] @returns {Promise<number | null>}
+   * undecided transaction. With an ID of your own, pass `sent`, a time before its first attempt.
+   * @param {string} id @param {CallOptions & {sent?: Timestamp}} [options]
+   * @returns {Promise<number | null>}
    */
   async outcome(id, options = {}) {
-    checkOptions(options, "signal", "timeout");
-    return this.#router.outcome(id, this.#router.limit(options));
+    checkOptions(options, "sent", "signal", "timeout");
+    return this.#router.outcome(id, this.#router.limit(options), microsOf("sent", options.sent));
   }
 
   /** Cancels all calls and closes all connections. An idle client never keeps a process alive. */

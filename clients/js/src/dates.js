@@ -4,6 +4,7 @@
 // kept here, so that a read-modify-write does not alter an instant that another client stored.
 
 import { Invalid } from "./errors.js";
+import { instantText } from "./json.js";
 
 /**
  * The possible digits after the milliseconds, which apply while the `Date` is unchanged.
@@ -15,16 +16,13 @@ const ISO_8601 = /^\d{4}-\d\d-\d\d[T ]\d\d:\d\d:\d\d(?:\.\d{1,3}(\d*))?(?:Z|[+-]
 
 /** The canonical text of an instant. @param {Date} date */
 export function dateText(date) {
-  const [millis, year] = [date.getTime(), date.getUTCFullYear()];
-  if (!(year >= 1 && year <= 9999)) {
-    throw new Invalid(`invalid Date: expected a year from 1 to 9999, but got ${year}`);
-  }
-  const [text, known] = [new Date(millis).toISOString(), remainders.get(date)];
+  const [millis, known] = [date.getTime(), remainders.get(date)];
   const [digits = "", ...others] = known?.millis === millis ? known.candidates : [];
   if (others.length > 0 || /[1-9]/.test(digits.slice(3))) {
+    const text = date.toISOString();
     throw new Invalid(`the Date ${text} would lose precision; declare its field as a string`);
   }
-  return `${text.slice(0, -1)}${digits.padEnd(3, "0").slice(0, 3)}Z`;
+  return instantText(millis, digits);
 }
 
 /**

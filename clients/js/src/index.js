@@ -1,7 +1,7 @@
 // The JavaScript client for Skein, over the public HTTP interface (docs/http/).
 //
 // Read in this order: client, table, router (routing and retries), pool (connections), batch,
-// transaction, cache, scan, watch, query, large, model, schema, apps, lock.
+// transaction, cache, scan, watch, query, large, json, model, schema, apps, lock.
 
 export { Batch } from "./batch.js";
 export { Client, connect } from "./client.js";
@@ -10,6 +10,7 @@ export {
   HistoryGone, IndexNotReady, Invalid, LockLost, LockTimeout, OutcomeUnknown, Refused,
   SchemaMismatch, SkeinError, Stale, Unavailable, Unusable, WatchCut, WrongCell,
 } from "./errors.js";
+export { ExactNumber } from "./json.js";
 export { Download } from "./large.js";
 export { Lock } from "./lock.js";
 export { Query } from "./query.js";

@@ -60,6 +60,10 @@ async function* chunksOf(source) {
  */
 export async function upload(router, table, key, source, options) {
   checkOptions(options, "contentType", "create", "unchanged", "expires", "signal", "timeout");
+  const isIterable = Symbol.asyncIterator in Object(source) || Symbol.iterator in Object(source);
+  if (!isIterable && !(source instanceof Blob || source instanceof ReadableStream)) {
+    throw new Invalid("upload takes a Uint8Array, a Blob, a stream or an iterable of bytes");
+  }
   const { contentType = source instanceof Blob ? source.type : "", expires } = options;
   const [path, hash] = [`${table.path}?key=${spell(key)}`, router.hashOf(table, key)];
   const id = randomId(hash);

@@ -6,9 +6,11 @@
 
 import { captureMicros } from "./dates.js";
 import { Decode, Invalid } from "./errors.js";
+import { findUnknown, restoreUnknown, retain, roundNumbers } from "./retained.js";
 import { RawJson, contentOf, valueOf } from "./values.js";
 
 /** @import { Key } from "./keys.js" */
+/** @import { Unknown } from "./retained.js" */
 /** @import { TableName } from "./router.js" */
 /** @import { Content } from "./values.js" */
 
@@ -37,21 +39,33 @@ export function checkModel(model) {
   throw new Invalid("model must be a Standard Schema validator, such as a zod schema");
 }
 
+/** @param {Issue} issue */
+const pathOf = ({ path = [] }) =>
+  Array.from(path, (it) => String(typeof it === "object" ? it.key : it));
+
 /** @param {readonly Issue[]} issues */
 function summarise(issues) {
-  const lines = Array.from(issues, ({ message, path = [] }) => {
-    const fields = Array.from(path, (it) => String(typeof it === "object" ? it.key : it));
-    return fields.length > 0 ? `${fields.join(".")}: ${message}` : message;
+  const lines = Array.from(issues, (issue) => {
+    const fields = pathOf(issue);
+    return fields.length > 0 ? `${fields.join(".")}: ${issue.message}` : issue.message;
   });
   return lines.join("; ");
 }
 
-/** @param {Model} model @param {unknown} input */
-async function applyModel(model, input) {
+/**
+ * @param {Model} model @param {unknown} input
+ * @param {string} [table] The table that the input was read from.
+ * @returns {Promise<Validation>}
+ */
+async function applyModel(model, input, table) {
   const restoreMicros = captureMicros(input);
-  const result = await model["~standard"].validate(input);
-  if (!result.issues) restoreMicros(result.value);
-  return result;
+  let result = await model["~standard"].validate(input);
+  // A model that expects a number gets a double instead of a bigint or an `ExactNumber`.
+  const rounded = roundNumbers(input, Array.from(result.issues ?? [], pathOf));
+  if (!Object.is(rounded, input)) result = await model["~standard"].validate(rounded);
+  if (result.issues) return result;
+  restoreMicros(result.value);
+  return { value: retain(input, result.value, table) };
 }
 
 /**
@@ -61,7 +75,7 @@ async function applyModel(model, input) {
  */
 export async function decodeRow({ name, model }, row) {
   if (!model || row.value === undefined) return row;
-  const { value, issues } = await applyModel(model, row.value);
+  const { value, issues } = await applyModel(model, row.value, name);
   if (!issues) return { ...row, value };
   const message = `row "${row.key}" of table ${name} does not match the model`;
   throw new Decode(`${message}: ${summarise(issues)}`, row.key, issues);
@@ -75,10 +89,32 @@ export function encodeValue({ name, model }, value) {
   const content = contentOf(value);
   if (!model) return content;
   const isVerbatim = value instanceof RawJson || typeof value === "bigint";
-  const validated = validate(name, model, content, isVerbatim);
+  const unknown = findUnknown(value, name);
+  let validated = validate(name, model, content, isVerbatim);
+  if (unknown.length > 0) validated = validated.then((it) => withUnknown(model, it, unknown));
   // A batch or transaction reports the error at its commit, which may never happen.
   validated.catch(() => {});
   return validated;
+}
+
+/**
+ * Whether the model reads `stored` as `expected`.
+ * @param {Model} model @param {Content} stored @param {Content} expected
+ */
+async function readsAs(model, stored, expected) {
+  const { value, issues } = await applyModel(model, valueOf(stored));
+  const read = !issues && contentOf(value);
+  return read instanceof RawJson && expected instanceof RawJson && read.text === expected.text;
+}
+
+/**
+ * Adds the fields that the model stripped when the value was read. If they would change its output,
+ * the model knows them after all, and has migrated them.
+ * @param {Model} model @param {Content} content @param {Unknown[]} unknown
+ */
+async function withUnknown(model, content, unknown) {
+  const complete = contentOf(restoreUnknown(valueOf(content), unknown));
+  return (await readsAs(model, complete, content)) ? complete : content;
 }
 
 /** @param {string} name @param {Model} model @param {Content} given @param {boolean} isVerbatim */
@@ -90,12 +126,8 @@ async function validate(name, model, given, isVerbatim) {
   }
   if (isVerbatim || !(given instanceof RawJson)) return given;
   const stored = contentOf(value);
-  if (stored instanceof RawJson) {
-    if (stored.text === given.text) return stored;
-    const reread = await applyModel(model, valueOf(stored));
-    const again = !reread.issues && contentOf(reread.value);
-    if (again instanceof RawJson && again.text === stored.text) return stored;
-  }
+  if (stored instanceof RawJson && stored.text === given.text) return stored;
+  if (await readsAs(model, stored, stored)) return stored;
   throw new Invalid(
     `the model of table ${name} rejects or changes its own output, so the value could not be ` +
       "read back; use only idempotent transforms",

@@ -1,19 +1,20 @@
 // Index queries. All pages come from one snapshot, and any peer can serve them.
 
-import { dateText } from "./dates.js";
 import { Invalid, Unusable, describe } from "./errors.js";
+import { parse } from "./json.js";
 import { query, textOf } from "./keys.js";
 import { decodeRow } from "./model.js";
 import { positive } from "./router.js";
-import { microsOf, parseRow, whole } from "./values.js";
+import { jsonOf, microsOf, parseRow, whole } from "./values.js";
 
+/** @import { ExactNumber } from "./json.js" */
 /** @import { Router, TableName } from "./router.js" */
 /** @import { ReadOptions } from "./table.js" */
-/** @import { ExistingRow } from "./values.js" */
+/** @import { ExistingRow, Instant } from "./values.js" */
 
 /**
- * A `Date` matches the ISO 8601 string as which it is stored.
- * @typedef {string | number | bigint | boolean | Date} Term
+ * An instant matches the ISO 8601 string as which it is stored.
+ * @typedef {string | number | bigint | boolean | ExactNumber | Instant} Term
  */
 
 /**
@@ -31,10 +32,9 @@ const PAGE_ROWS = 500;
 
 /** @param {unknown} value */
 function term(value) {
-  if (typeof value === "string") return JSON.stringify(value);
-  if (value instanceof Date) return JSON.stringify(dateText(value));
-  if (Number.isFinite(value) || ["bigint", "boolean"].includes(typeof value)) return String(value);
-  throw new Invalid(`an index key must be a string, number, boolean or Date, not ${String(value)}`);
+  const json = jsonOf("the index key", value);
+  if (!/^\s*[[{n]/.test(json)) return json;
+  throw new Invalid(`an index key must be a string, number, boolean or instant, not ${json}`);
 }
 
 /**
@@ -101,7 +101,7 @@ export class Query {
 /** @param {string} line @param {number} readTime */
 function rowIn(line, readTime) {
   try {
-    return parseRow(line, JSON.parse(line), readTime);
+    return parseRow(line, parse(line), readTime);
   } catch (error) {
     throw new Unusable(`a peer sent an invalid row: ${describe(error)}`);
   }

@@ -2,6 +2,7 @@
 
 import { knownFrom } from "./cache.js";
 import { Unusable, describe } from "./errors.js";
+import { parse } from "./json.js";
 import { query, rowMembers, spell, textOf, utf8 } from "./keys.js";
 import { decodeRow } from "./model.js";
 import { afterSeen } from "./router.js";
@@ -105,7 +106,7 @@ export async function readMany(router, rows, at, limit) {
     const parts = partsOf(textOf(response.body));
     if (parts.length !== rows.length) throw new Error("wrong number of rows");
     parsed = parts.map((part, index) => {
-      const found = JSON.parse(part);
+      const found = parse(part);
       if (found !== null) return parseRow(part, found, readTime);
       return rowOf(rows[index][1], { content: undefined, time: 0, readTime });
     });

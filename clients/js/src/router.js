@@ -148,9 +148,13 @@ export class Router {
     return [...new Set(known)].sort((a, b) => rests(a) - rests(b));
   }
 
-  /** The commit timestamp of a transaction, or null. @param {string} id @param {Limit} limit */
-  async outcome(id, limit) {
-    const call = { method: "GET", path: "/tx-status", headers: { "transaction-id": checkId(id) } };
+  /**
+   * The commit timestamp of a transaction, or null.
+   * @param {string} id @param {Limit} limit @param {number} [sent]
+   */
+  async outcome(id, limit, sent) {
+    const path = sent === undefined ? "/tx-status" : `/tx-status?sent=${sent}`;
+    const call = { method: "GET", path, headers: { "transaction-id": checkId(id) } };
     const response = await this.ask(call, anchorOf(id), limit);
     if (response.status === 200) return response.time("value-txclock");
     if (response.refusal().kind === "transaction-aborted") return null;

@@ -3,6 +3,7 @@
 
 import { Fault } from "./response.js";
 import { Invalid, Unavailable, describe } from "./errors.js";
+import { parse } from "./json.js";
 import { bounds, compare, keyBytes, query } from "./keys.js";
 import { decodeRow } from "./model.js";
 import { TERMINATED_LINES } from "./pool.js";
@@ -231,7 +232,7 @@ export class Scan {
 /** @param {string} line @param {number | undefined} readTime @param {boolean} [keysOnly] */
 function parseLine(line, readTime, keysOnly) {
   try {
-    return parseRow(line, JSON.parse(line), readTime, keysOnly);
+    return parseRow(line, parse(line), readTime, keysOnly);
   } catch (error) {
     throw new Fault(`a peer sent an invalid row: ${describe(error)}`, true);
   }

@@ -1,6 +1,7 @@
 // Tables, and the reads and writes of their rows.
 
 import { Invalid, OutcomeUnknown, Unusable } from "./errors.js";
+import { parse } from "./json.js";
 import { bounds, keyBytes, query, rangeOfKey, spell, textOf, utf8 } from "./keys.js";
 import { download, upload } from "./large.js";
 import { Lock } from "./lock.js";
@@ -22,7 +23,7 @@ import { Watch } from "./watch.js";
 /** @import { Latest } from "./reads.js" */
 /** @import { CallOptions, Router } from "./router.js" */
 /** @import { ScanOptions, ScannedRow } from "./scan.js" */
-/** @import { Content, ExistingRow, RawJson, Row, Timestamp } from "./values.js" */
+/** @import { Content, ExistingRow, Instant, RawJson, Row, Timestamp } from "./values.js" */
 /** @import { WatchOptions } from "./watch.js" */
 
 /**
@@ -35,7 +36,7 @@ import { Watch } from "./watch.js";
 
 /**
  * @typedef {object} Expiry
- * @property {string | number | Date} [expires] The expiry time, or the TTL: seconds, or a string
+ * @property {string | number | Instant} [expires] The expiry time, or the TTL: seconds, or a string
  *   such as `"30m"`, `"30m idle"` or `"never"`.
  */
 
@@ -166,7 +167,7 @@ export class Table {
       const why = `the addition committed at ${written.time}, but the response lacks the sum`;
       throw new OutcomeUnknown(written.id, why);
     }
-    return /** @type {any} */ (typeof by === "bigint" ? BigInt(text) : Number(text));
+    return /** @type {any} */ (typeof by === "bigint" ? BigInt(text) : parse(text));
   }
 
   /**

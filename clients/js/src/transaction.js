@@ -50,7 +50,8 @@ export class Run {
   #reads = new Map();
   /** @type {Map<string, Op>} */
   #writes = new Map();
-  #createUndone = false;
+  /** The error for the first write that cannot be committed. @type {Error | undefined} */
+  #failure;
   /** The history no longer has a row at the timestamp of the snapshot. */
   overtaken = false;
   /** The snapshot predates a lock that guards this attempt. */
@@ -106,8 +107,15 @@ export class Run {
       // Nothing is left to write, but the row must not have existed. If it did, the creation stays
       // and fails.
       const found = this.#reads.get(name);
-      if (!found) this.#createUndone = true;
+      const why = "cannot create and then delete a row without reading it first";
+      if (!found) this.#failure ??= new Invalid(why);
       else if (!found.version.content) this.#writes.delete(name);
+      return;
+    }
+    if (write.op === "create" && before && before !== "delete") {
+      const detail = `this transaction has already written row ${name}`;
+      const refusal = { status: 409, kind: "collision", detail, requestId: "", problem: {} };
+      this.#failure ??= new Collision(refusal);
       return;
     }
     const relative = /^\s*(?:keep|(.+)\sif-new)\s*$/.exec(String(write.expires));
@@ -123,9 +131,7 @@ export class Run {
   /** @returns {Promise<"committed" | "conflict" | "unproven">} */
   async commit() {
     if (this.torn) return "conflict";
-    if (this.#createUndone) {
-      throw new Invalid("cannot create and then delete a row without reading it first");
-    }
+    if (this.#failure) throw this.#failure;
     if (this.#writes.size === 0) return (await this.#isCurrent()) ? "committed" : "unproven";
     const ops = [...this.#writes.values()];
     for (const [name, { table, key }] of this.#reads) {

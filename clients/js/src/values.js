@@ -2,11 +2,17 @@
 
 import { dateText } from "./dates.js";
 import { Decode, Invalid, describe } from "./errors.js";
+import { parse, stringify } from "./json.js";
 import { keyOf, utf8 } from "./keys.js";
 
 /** @import { Key } from "./keys.js" */
 
-/** Microseconds since 1970, or a `Date`. @typedef {number | Date} Timestamp */
+/**
+ * A `Date`, a `Temporal.Instant` or a `Temporal.ZonedDateTime`.
+ * @typedef {Date | {readonly epochNanoseconds: bigint}} Instant
+ */
+
+/** Microseconds since 1970, or an instant. @typedef {number | Instant} Timestamp */
 
 /**
  * The state of a row at a timestamp. Testing `exists` narrows the type of `value`.
@@ -51,7 +57,7 @@ import { keyOf, utf8 } from "./keys.js";
  * @property {number} [expires]
  */
 
-/** JSON text that is stored as it is, for example to keep numbers of more than 53 bits. */
+/** JSON text that is stored as it is, with its whitespace and the spelling of its numbers. */
 export class RawJson {
   /** @param {string} text */
   constructor(text) {
@@ -82,20 +88,25 @@ export class Large {
   }
 }
 
-/**
- * Normalises dates, and rejects what `JSON.stringify` would silently corrupt.
- * @this {any} @param {string} field @param {unknown} part
- */
-function faithful(field, part) {
-  if (this[field] instanceof Date) return dateText(this[field]);
-  if (typeof part === "number" && !Number.isFinite(part)) throw new Error(`it contains ${part}`);
-  if (typeof part === "bigint") throw new Error("it contains a bigint; write it as RawJson");
-  if (typeof part !== "object" || part === null) return part;
-  const opaque = [Map, Set, Promise, ArrayBuffer, RawJson, Binary, Large];
-  if (ArrayBuffer.isView(part) || opaque.some((type) => part instanceof type)) {
-    throw new Error(`it contains a ${part.constructor.name}`);
+/** Encodes the types that only this client knows. @param {unknown} part */
+function encodeSpecial(part) {
+  if (part instanceof Date) return `"${dateText(part)}"`;
+  if (part instanceof Blob) throw new Error("it has a Blob; pass that to upload");
+  if (!(part instanceof RawJson)) return undefined;
+  // Validate the text, or it could inject an operation into a batch.
+  const text = String(part.text);
+  JSON.parse(text);
+  if (!text.isWellFormed()) throw new Error("it has an unpaired surrogate");
+  return text;
+}
+
+/** The JSON text of a value. @param {string} what @param {unknown} value */
+export function jsonOf(what, value) {
+  try {
+    return stringify(value, encodeSpecial);
+  } catch (error) {
+    throw new Invalid(`${what} is not JSON: ${describe(error)}`);
   }
-  return part;
 }
 
 /** Checks and copies a value that is to be written. @param {unknown} value @returns {Content} */
@@ -106,20 +117,7 @@ export function contentOf(value) {
     if (!(value.bytes instanceof Uint8Array)) throw new Invalid("a Binary needs a Uint8Array");
     return new Binary(new Uint8Array(value.bytes), headerValue("content type", value.contentType));
   }
-  if (typeof value === "bigint") return new RawJson(String(value));
-  try {
-    if (value instanceof RawJson) {
-      // Validate the text, or it could inject an operation into a batch.
-      JSON.parse(value.text);
-      if (/\p{Surrogate}/u.test(value.text)) throw new Error("it has an unpaired surrogate");
-      return new RawJson(String(value.text));
-    }
-    const text = JSON.stringify(value, faithful);
-    if (text === undefined) throw new Error(`its type is ${typeof value}`);
-    return new RawJson(text);
-  } catch (error) {
-    throw new Invalid(`the value is not JSON: ${describe(error)}`);
-  }
+  return new RawJson(jsonOf("the value", value));
 }
 
 /** Like `contentOf`, for JSON only. @param {unknown} patch */
@@ -173,15 +171,18 @@ export function conditionOf({ unchanged }) {
 
 /** Converts a timestamp to microseconds. @param {string} what @param {Timestamp} [time] */
 export function microsOf(what, time) {
-  if (!(time instanceof Date)) return whole(what, time);
-  const micros = 1000 * time.getTime();
+  if (typeof time !== "object") return whole(what, time);
+  const nanos = Object(time).epochNanoseconds;
+  let micros = time instanceof Date ? 1000 * time.getTime() : NaN;
+  // Timestamps are whole microseconds, so rounding down selects the same versions.
+  if (typeof nanos === "bigint") micros = Number(nanos / 1000n);
   if (micros >= 0 && Number.isSafeInteger(micros)) return micros;
-  throw new Invalid(`${what} must be a valid Date between 1970 and 2255, but got ${time}`);
+  throw new Invalid(`${what} must be a valid instant between 1970 and 2255, but got ${time}`);
 }
 
-/** The value of `Expires-In`. @param {string | number | Date} [expires] */
+/** The value of `Expires-In`. @param {string | number | Instant} [expires] */
 export function expiryOf(expires) {
-  if (expires instanceof Date) return `until ${microsOf("expires", expires)}`;
+  if (typeof expires === "object") return `until ${microsOf("expires", expires)}`;
   return expires === undefined ? undefined : headerValue("expiry", expires);
 }
 
@@ -209,7 +210,7 @@ export function rowOf(key, { content, ...rest }) {
 export function valueOf(content) {
   if (content instanceof Binary) return new Binary(content.bytes.slice(), content.contentType);
   try {
-    return JSON.parse(content.text);
+    return parse(content.text);
   } catch (error) {
     throw new Decode(`the value is not JSON: ${describe(error)}`);
   }

@@ -3,6 +3,7 @@
 
 import { Fault } from "./response.js";
 import { WatchCut, describe } from "./errors.js";
+import { parse } from "./json.js";
 import { bounds, query } from "./keys.js";
 import { decodeRow } from "./model.js";
 import { settledTime } from "./reads.js";
@@ -42,7 +43,7 @@ const SILENCE = 15_000;
 /** @param {string} line @returns {AnyRow | number} A change or a closed timestamp. */
 function parseLine(line) {
   try {
-    const found = JSON.parse(line);
+    const found = parse(line);
     if (found.cut) throw new Error(`${found.cut}: ${found.detail}`);
     return typeof found.closed === "number" ? found.closed : parseRow(line, found);
   } catch (error) {

@@ -99,6 +99,7 @@ export const cases = {
     for (const rows of [single, await t.getMany(names), await t.scan().toArray()]) {
       same(rows.map((row) => [row.key, row.exists]), names.map((key) => [key, true]));
       same(rows.map((row) => row.text), [text, "null", text, undefined]);
+      same(String(rows[0].value.n), "12345678901234567890.10");
       same(rows[3].value, new Binary(odd, "image/png"));
     }
     same((await db.getMany([[t, "none"]]))[0].exists, false);
@@ -106,7 +107,7 @@ export const cases = {
 
   async "bad arguments are refused before anything is sent"({ skein: { RawJson }, db, t }) {
     const smuggled = new RawJson('1},{"table":"1","key":"x","op":"delete"');
-    for (const value of [undefined, NaN, { a: new Map() }, [1n], smuggled]) {
+    for (const value of [undefined, NaN, { a: new Map() }, new Blob(["a"]), smuggled]) {
       await fails("Invalid", () => db.batch().put(t, "a", value).commit());
     }
     for (const key of [1, "\ud800", "k".repeat(20_000)]) await fails("Invalid", () => t.get(key));

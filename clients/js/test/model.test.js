@@ -123,6 +123,29 @@ test("models", async (t) => {
     assert.deepEqual((await db.table(3).get("a")).value, { at: times[1] });
   });
 
+  await t.test("a read-modify-write keeps unknown fields and long numbers", async () => {
+    const lines = z.array(z.object({ n: z.number() }).readonly());
+    const model = z.object({ id: z.number(), big: z.bigint(), price: z.coerce.number(), lines });
+    const [table, other] = [db.table(4, { model }), db.table(5, { model })];
+    const known = '"id":9007199254740993,"big":9007199254740995,"price":12345678901234567.89';
+    await db.table(4).put("a", new RawJson(`{${known},"lines":[{"n":1,"a":1},{"n":2}],"totp":"x"}`));
+    const { value } = await table.get("a");
+    assert.deepEqual(Object.keys(value), ["id", "big", "price", "lines"]);
+    const changed = { ...value, lines: [value.lines[1], { ...value.lines[0], n: 3 }] };
+    await db.transact((tx) => [table, other].forEach((it) => tx.put(it, "a", changed)));
+    const { text } = await table.get("a");
+    assert.equal(text, `{${known},"lines":[{"n":2},{"n":3,"a":1}],"totp":"x"}`);
+    assert.equal((await other.get("a")).text, `{${known},"lines":[{"n":2},{"n":3}]}`);
+  });
+
+  await t.test("a field that a model migrates is not kept", async () => {
+    const model = z.any().transform((it) => ({ name: it.oldName ?? it.name }));
+    await db.table(6).put("a", { oldName: "ann" });
+    const table = db.table(6, { model });
+    await table.put("a", { ...(await table.get("a")).value, name: "bob" });
+    assert.equal((await table.get("a")).text, '{"name":"bob"}');
+  });
+
   await t.test("a default is generated once, and RawJson keeps its digits", async () => {
     const table = db.table(2, { model: z.object({ id: z.number().default(Math.random) }) });
     await table.put("a", {});

@@ -52,7 +52,7 @@ function python(edits) {
   /** @param {Content} it */
   const value = (it) =>
     "json" in it
-      ? `json.loads(${text(compact(it.json))})`
+      ? `skeindb.Blob(${text(compact(it.json))}.encode(), "application/json")`
       : `skeindb.Blob(${literal(it.bytes)}, ${text(it.type)})`;
   const steps = edits.map(({ table, key, base, after, expires }) => {
     const row = `db.table(${text(table)}), ${literal(key)}`;
@@ -61,7 +61,7 @@ function python(edits) {
       : `delete(${row})`;
     return `    if tx.get(${row}).time > ${base}:\n        raise RuntimeError("a row has changed")\n    tx.${write}\n`;
   });
-  return `import base64, json, skeindb\n\ndef change(tx):\n${steps.join("")}\ndb = skeindb.connect(${text(url)})\ndb.transact(change)`;
+  return `import base64, skeindb\n\ndef change(tx):\n${steps.join("")}\ndb = skeindb.connect(${text(url)})\ndb.transact(change)`;
 }
 
 /** @type {Record<string, (edits: Edit[]) => string>} */

@@ -1,11 +1,13 @@
 //! The transaction in which a handler runs.
 
+use std::collections::BTreeMap;
 use std::fmt::Display;
 
 use serde::Serialize;
 use serde_json::{Value, json};
+use skein_json::Reader;
 
-use crate::values::{key_of, with_key};
+use crate::values::{RAW_REPLY, RAW_VALUE, key_of, with_key};
 use crate::{Pack, Refused, Unpack, imports};
 
 /// A transaction. It reads its own writes, and commits when the handler returns `Ok`. If rows were
@@ -17,6 +19,8 @@ pub struct Db {
     random: u128,
     /// The handler's pending output, buffered until the next report is sent to the worker.
     report: Value,
+    /// The JSON of the rows that were read, and the types as which it was decoded.
+    decoded: BTreeMap<(String, Vec<u8>), (String, Vec<Reader>)>,
 }
 
 /// A row returned by [`Db::scan`] or [`Db::query`].
@@ -121,7 +125,8 @@ impl Db {
         let seed = call["seed"].as_str().and_then(|seed| u128::from_str_radix(seed, 16).ok());
         let time = call["time"].as_u64().unwrap_or(0);
         let caller = call["caller"].as_str().map(str::to_owned);
-        Db { time, key: key_of(call), caller, random: seed.unwrap_or(0), report: json!({}) }
+        let (report, decoded) = (json!({}), BTreeMap::new());
+        Db { time, key: key_of(call), caller, random: seed.unwrap_or(0), report, decoded }
     }
 
     /// The call's timestamp, in microseconds since the Unix epoch. It is the same on every retry.
@@ -157,8 +162,31 @@ impl Db {
     /// Reads a row. Fails if the table does not exist, or the value is not a `T`.
     pub fn get<T: Unpack>(&mut self, table: &str, key: impl AsRef<[u8]>) -> Result<Option<T>, Refused> {
         let response = self.ask("get", with_key(json!({ "table": table }), key.as_ref()))?;
-        let exists = response.get("value").or(response.get("base64")).is_some();
-        exists.then(|| T::unpack(&response)).transpose()
+        let exists = response.get(RAW_VALUE).or(response.get("base64")).is_some();
+        exists.then(|| self.decode(table, key.as_ref(), &response)).transpose()
+    }
+
+    /// Decodes a row, and remembers what a later write needs to keep the parts that `T` lacks.
+    fn decode<T: Unpack>(&mut self, table: &str, key: &[u8], row: &Value) -> Result<T, Refused> {
+        let (value, name) = (T::unpack(row)?, (table.to_owned(), key.to_vec()));
+        let earlier = self.decoded.remove(&name);
+        if let (Some(json), Some(reader)) = (row[RAW_VALUE].as_str(), T::reader()) {
+            let mut readers = earlier.filter(|it| it.0 == json).map(|it| it.1).unwrap_or_default();
+            readers.push(reader);
+            self.decoded.insert(name, (json.to_owned(), readers));
+        }
+        Ok(value)
+    }
+
+    /// Encodes the new value of a row.
+    fn encode(&self, table: &str, key: &[u8], value: &(impl Pack + ?Sized)) -> Result<Value, Refused> {
+        let mut write = value.pack()?;
+        let decoded = self.decoded.get(&(table.to_owned(), key.to_vec()));
+        if let (Some((stored, readers)), Some(new)) = (decoded, write[RAW_VALUE].as_str()) {
+            let json = skein_json::rewrite(stored, new, readers).map_err(Refused::error)?.into_owned();
+            write[RAW_VALUE] = json.into();
+        }
+        Ok(write)
     }
 
     /// Reads a range of rows.
@@ -168,7 +196,7 @@ impl Db {
         set(&mut question, "to", options.to);
         set(&mut question, "limit", options.limit);
         set(&mut question, "phantoms", options.allow_phantoms.then_some("allowed"));
-        self.rows("scan", question)
+        self.rows("scan", table, question)
     }
 
     /// Finds rows by an index. Fails if the index does not exist, or a value is not a `T`.
@@ -178,13 +206,17 @@ impl Db {
         index: &str,
         options: Query<'_>,
     ) -> Result<Vec<Row<T>>, Refused> {
-        self.rows("query", options.question(table, index)?)
+        self.rows("query", table, options.question(table, index)?)
     }
 
-    fn rows<T: Unpack>(&mut self, name: &str, question: Value) -> Result<Vec<Row<T>>, Refused> {
+    fn rows<T: Unpack>(&mut self, name: &str, table: &str, question: Value) -> Result<Vec<Row<T>>, Refused> {
         let response = self.ask(name, question)?;
         let rows = response["rows"].as_array().into_iter().flatten();
-        rows.map(|row| Ok(Row { key: key_of(row).unwrap_or_default(), value: T::unpack(row)? })).collect()
+        rows.map(|row| {
+            let key = key_of(row).unwrap_or_default();
+            Ok(Row { value: self.decode(table, &key, row)?, key })
+        })
+        .collect()
     }
 
     /// Generates a new key for the table, located in the same cohort as the call.
@@ -193,14 +225,16 @@ impl Db {
         response["key"].as_str().map(str::to_owned).ok_or_else(|| Refused::error("the new key is not text"))
     }
 
-    /// Writes a row.
+    /// Writes a row. If the handler has read the row, the fields that its type ignored and the
+    /// digits that it rounded are kept. To replace those too, delete the row first.
     pub fn put(
         &mut self,
         table: &str,
         key: impl AsRef<[u8]>,
         value: &(impl Pack + ?Sized),
     ) -> Result<(), Refused> {
-        self.write("put", table, key.as_ref(), value.pack()?);
+        let write = self.encode(table, key.as_ref(), value)?;
+        self.write("put", table, key.as_ref(), write);
         Ok(())
     }
 
@@ -212,7 +246,7 @@ impl Db {
         value: &(impl Pack + ?Sized),
         expires_in: &str,
     ) -> Result<(), Refused> {
-        let mut write = value.pack()?;
+        let mut write = self.encode(table, key.as_ref(), value)?;
         write["expiresIn"] = json!(expires_in);
         self.write("put", table, key.as_ref(), write);
         Ok(())
@@ -231,6 +265,7 @@ impl Db {
 
     /// Deletes a row.
     pub fn delete(&mut self, table: &str, key: impl AsRef<[u8]>) {
+        self.decoded.remove(&(table.to_owned(), key.as_ref().to_vec()));
         self.write("delete", table, key.as_ref(), json!({}));
     }
 
@@ -298,9 +333,9 @@ impl Db {
     pub(crate) fn conclude(mut self, outcome: Result<Value, Refused>) -> Value {
         let mut report = match outcome {
             Ok(mut result) => {
-                match result.get_mut("value").map(Value::take) {
-                    Some(Value::Null) => {}
-                    Some(value) => self.report["reply"] = value,
+                match result.get_mut(RAW_VALUE).map(Value::take) {
+                    Some(json) if json == "null" => {}
+                    Some(json) => self.report[RAW_REPLY] = json,
                     None => self.add("replies", result),
                 }
                 return self.report;
@@ -322,6 +357,24 @@ fn set(message: &mut Value, name: &str, value: Option<impl Serialize>) {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::values::{message_text, parse_message};
+
+    #[test]
+    fn a_write_keeps_what_the_decoded_type_lacks() {
+        #[derive(Serialize, serde::Deserialize)]
+        struct Item {
+            n: u32,
+            price: f64,
+        }
+        let row = r#"{"value":{"n":1,"price":12345678901234567.89,"id":1e400}}"#;
+        let mut db = Db::new(&json!({}));
+        let item: Item = db.decode("t", b"k", &parse_message(row).unwrap()).unwrap();
+        assert!(db.put("t", "k", &Item { n: 2, price: f64::NAN }).is_err());
+        db.put("t", "k", &Item { n: 2, ..item }).unwrap();
+        let report = message_text(&db.conclude(u128::MAX.pack()));
+        assert!(report.contains(r#""value":{"n":2,"price":12345678901234567.89,"id":1e400}"#), "{report}");
+        assert!(report.contains(&format!(r#""reply":{}"#, u128::MAX)), "{report}");
+    }
 
     #[test]
     fn a_query_sends_its_bounds_and_rejects_nan() {

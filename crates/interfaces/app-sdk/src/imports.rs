@@ -5,6 +5,8 @@
 
 use serde_json::Value;
 
+use crate::values::{message_text, parse_message};
+
 #[cfg(target_family = "wasm")]
 mod worker {
     #[link(wasm_import_module = "skein")]
@@ -38,19 +40,19 @@ pub fn read(length: usize) -> Value {
     let mut message = vec![0; length];
     // SAFETY: the worker writes exactly the number of bytes that it reported.
     unsafe { worker::read(message.as_mut_ptr()) };
-    serde_json::from_slice(&message).expect("the message from the host is JSON of at most 128 levels")
+    parse_message(&String::from_utf8_lossy(&message)).expect("the message from the host is a JSON object")
 }
 
 /// Sends the worker a report containing a request, and returns the worker's response.
 pub fn ask(report: &Value) -> Value {
-    let report = report.to_string();
+    let report = message_text(report);
     // SAFETY: the worker only reads these bytes, and only during the call.
     read(unsafe { worker::ask(report.as_ptr(), report.len()) })
 }
 
 /// Passes the call's final report to the worker.
 pub fn finish(report: &Value) {
-    let report = report.to_string();
+    let report = message_text(report);
     // SAFETY: the worker only reads these bytes, and only during the call.
     unsafe { worker::finish(report.as_ptr(), report.len()) }
 }

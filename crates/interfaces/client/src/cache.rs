@@ -105,7 +105,7 @@ mod tests {
 
     fn row(len: usize, time: u64, read_time: u64) -> Row {
         let value = Value { content_type: ContentType::Json, bytes: vec![b'1'; len].into() };
-        Row { value: Some(value), time: TxClock(time), read_time: TxClock(read_time) }
+        Row::new(Some(value), TxClock(time), TxClock(read_time))
     }
 
     #[test]

@@ -191,7 +191,9 @@ impl Drop for Lock {
             return;
         }
         let lease = self.lease.clone();
-        self.runtime.spawn(async move {
+        // The runtime that acquired the lock may have ended.
+        let runtime = Handle::try_current().unwrap_or_else(|_| self.runtime.clone());
+        runtime.spawn(async move {
             match lease.write(Operation::Release).await {
                 Ok(_) | Err(Error::LockLost { .. }) => {}
                 Err(error) => {

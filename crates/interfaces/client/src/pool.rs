@@ -2,6 +2,9 @@
 //! peer supports multiplexing. Scans and all other requests use persistent HTTP/1.1 connections,
 //! each of which carries one request at a time.
 //!
+//! A connection is used only by the Tokio runtime that opened it, because its task stalls whenever
+//! that runtime is not running.
+//!
 //! Each new connection first requests the peer's cell ID. The address may have been reassigned to
 //! another cell, and rows must not be written to the wrong database.
 
@@ -25,6 +28,7 @@ use skein_model::{Backoff, CellId, locked};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
+use tokio::runtime::{self, Handle};
 use tokio::time::{Instant, timeout, timeout_at};
 
 /// The maximum number of shared connections per address.
@@ -114,9 +118,9 @@ pub(crate) struct Pool {
 /// The connections and failure history for one address.
 #[derive(Default)]
 struct EndpointPool {
-    idle: Vec<Sender>,
+    idle: Vec<(runtime::Id, Sender)>,
     /// The connections that small requests share.
-    shared: Vec<SharedConnection>,
+    shared: Vec<(runtime::Id, SharedConnection)>,
     /// Set if the peer does not support shared connections.
     plain: bool,
     /// Held by the task that opens a shared connection.
@@ -144,19 +148,32 @@ enum SendMode {
 }
 
 impl EndpointPool {
+    fn take_idle(&mut self) -> Option<Sender> {
+        let current = Handle::current().id();
+        let at = self.idle.iter().rposition(|(owner, _)| *owner == current)?;
+        Some(self.idle.remove(at).1)
+    }
+
+    fn keep_idle(&mut self, sender: Sender) {
+        self.idle.push((Handle::current().id(), sender));
+    }
+
     fn send_mode(&mut self) -> SendMode {
-        self.shared.retain(SharedConnection::is_open);
-        let Some(idlest) = self.shared.iter().min_by_key(|connection| connection.under_way()) else {
+        self.shared.retain(|(_, connection)| connection.is_open());
+        let current = Handle::current().id();
+        let own =
+            || self.shared.iter().filter(|(owner, _)| *owner == current).map(|(_, connection)| connection);
+        let Some(idlest) = own().min_by_key(|connection| connection.under_way()) else {
             return if self.plain { SendMode::Plain } else { SendMode::Unopened(self.opening.clone()) };
         };
         // Using fewer connections batches more requests into each socket write. However, each
         // connection is served by a single task at each end, so a busy connection limits
         // throughput.
-        if let Some(first) = self.shared.iter().find(|connection| connection.under_way() < BUSY_FROM) {
+        if let Some(first) = own().find(|connection| connection.under_way() < BUSY_FROM) {
             return SendMode::Shared(first.clone());
         }
         match self.opening.clone().try_lock_owned() {
-            Ok(turn) if self.shared.len() < SHARED_MAX => SendMode::Busy(idlest.clone(), turn),
+            Ok(turn) if own().count() < SHARED_MAX => SendMode::Busy(idlest.clone(), turn),
             _ => SendMode::Shared(idlest.clone()),
         }
     }
@@ -245,8 +262,11 @@ impl Pool {
         self.with(address, |endpoint| {
             endpoint.failures = 0;
             endpoint.rest_until = None;
-            if endpoint.idle.len() < self.idle_max {
-                endpoint.idle.extend(idle);
+            let Some(sender) = idle else { return };
+            endpoint.keep_idle(sender);
+            if self.idle_max < endpoint.idle.len() {
+                // The oldest connection may belong to a runtime that has ended.
+                endpoint.idle.remove(0);
             }
         });
     }
@@ -345,7 +365,7 @@ impl Pool {
             Opened::Plain(sender) => {
                 self.with(address, |endpoint| {
                     endpoint.plain = true;
-                    endpoint.idle.push(sender);
+                    endpoint.keep_idle(sender);
                 });
                 Ok(None)
             }
@@ -353,7 +373,7 @@ impl Pool {
     }
 
     fn keep(&self, address: &str, connection: SharedConnection) -> SharedConnection {
-        self.with(address, |endpoint| endpoint.shared.push(connection.clone()));
+        self.with(address, |endpoint| endpoint.shared.push((Handle::current().id(), connection.clone())));
         connection
     }
 
@@ -369,7 +389,7 @@ impl Pool {
     ) -> Result<(Sender, Response<Incoming>), Fault> {
         let mut request = self.request(address, call, request_id)?;
         // The peer may have closed an idle connection, in which case `send` hands the request back.
-        while let Some(mut sender) = self.with(address, |endpoint| endpoint.idle.pop()) {
+        while let Some(mut sender) = self.with(address, EndpointPool::take_idle) {
             if !matches!(timeout_at(until, sender.ready()).await, Ok(Ok(()))) {
                 continue;
             }

@@ -3,6 +3,7 @@
 use crate::batch::Batch;
 use crate::client::{Client, Inner};
 use crate::copies::CopyReport;
+use crate::decoded::{Readers, rewrite};
 use crate::error::Error;
 use crate::pool::Call;
 use crate::response::HttpResponse;
@@ -15,6 +16,7 @@ use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_encode};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::value::RawValue;
+use skein_json::Reader;
 use skein_model::limits::{CONTENT_TYPE_BYTES_MAX, KEY_BYTES_MAX, VALUE_BYTES_MAX};
 use skein_model::{ContentType, Origin, Patch, Pick, TableId, TxClock, TxId, Value};
 use std::sync::Arc;
@@ -85,9 +87,15 @@ pub struct Row {
     pub time: TxClock,
     /// The read timestamp. Any subsequent write to this row will have a later timestamp.
     pub read_time: TxClock,
+    pub(crate) readers: Readers,
 }
 
 impl Row {
+    /// A row with this value, version timestamp and read timestamp.
+    pub fn new(value: Option<Value>, time: TxClock, read_time: TxClock) -> Row {
+        Row { value, time, read_time, readers: Readers::default() }
+    }
+
     /// Decodes the value as JSON, or returns `None` if the row has no value.
     ///
     /// # Errors
@@ -95,7 +103,24 @@ impl Row {
     /// [`Error::Decode`] if the value cannot be decoded as `T`.
     pub fn json<T: DeserializeOwned>(&self) -> Result<Option<T>, Error> {
         let read = |value: &Value| serde_json::from_slice(&value.bytes);
-        self.value.as_ref().map(read).transpose().map_err(|why| Error::Decode { why: why.to_string() })
+        let value = self.value.as_ref().map(read).transpose();
+        value
+            .inspect(|_| self.readers.add(Reader::of::<T>()))
+            .map_err(|why| Error::Decode { why: why.to_string() })
+    }
+
+    /// Encodes a changed copy of this row's value, for example for [`Client::put_if`]. The fields
+    /// that `T` ignores and the digits that it rounds are kept. A transaction does this by itself.
+    ///
+    /// # Errors
+    ///
+    /// As for [`json`], and [`Error::Invalid`] if an array element that has such data may have been
+    /// either changed or removed.
+    pub fn updated<T: Serialize + DeserializeOwned>(&self, value: &T) -> Result<Value, Error> {
+        match &self.value {
+            Some(stored) => rewrite(stored, json(value)?, &[Reader::of::<T>()]),
+            None => json(value),
+        }
     }
 
     /// The earliest timestamp at which the row is known to have been in this state. For a row with
@@ -123,10 +148,10 @@ pub struct Written {
 ///
 /// # Errors
 ///
-/// [`Error::Invalid`] if the value cannot be represented in JSON, such as a map whose keys are not
-/// strings.
+/// [`Error::Invalid`] if the value cannot be represented in JSON, such as NaN, or a map whose keys
+/// are not strings.
 pub fn json<T: Serialize + ?Sized>(value: &T) -> Result<Value, Error> {
-    match serde_json::to_vec(value) {
+    match skein_json::encode(value) {
         Ok(bytes) => Ok(Value { content_type: ContentType::Json, bytes: bytes.into() }),
         Err(why) => Err(Error::Invalid { what: "value", why: why.to_string() }),
     }
@@ -255,10 +280,10 @@ impl Client {
         let found: Vec<Option<&RawValue>> = serde_json::from_slice(&response.body)
             .map_err(|why| unusable(&format!("the body is not a list of rows: {why}")))?;
         let row = |found: Option<&RawValue>| {
-            let Some(found) = found else { return Ok(Row { value: None, time: TxClock::ZERO, read_time }) };
+            let Some(found) = found else { return Ok(Row::new(None, TxClock::ZERO, read_time)) };
             let line = response.body.slice_ref(found.get().as_bytes());
             let row = scan::parse(&line, Pick::Latest).map_err(|why| unusable(&why))?;
-            Ok(Row { value: row.value, time: row.time, read_time })
+            Ok(Row::new(row.value, row.time, read_time))
         };
         let found: Vec<Row> = found.into_iter().map(row).collect::<Result<_, Error>>()?;
         match found.len() == rows.len() {
@@ -333,7 +358,18 @@ impl Client {
     /// Returns a transaction's commit timestamp, or `None` if it did not commit. The query aborts
     /// an undecided transaction, so the result never changes.
     pub async fn tx_status(&self, id: &TxId) -> Result<Option<TxClock>, Error> {
-        let call = self.inner.pool.in_cell(Call::new(Method::GET, "/tx-status").header("transaction-id", id));
+        self.outcome("/tx-status", id).await
+    }
+
+    /// Like [`Client::tx_status`], for an ID that this library has not generated. `sent` is a time
+    /// before the first attempt, from which the server can tell whether the outcome has expired.
+    pub async fn tx_status_since(&self, id: &TxId, sent: TxClock) -> Result<Option<TxClock>, Error> {
+        self.outcome(&format!("/tx-status?sent={}", sent.0), id).await
+    }
+
+    async fn outcome(&self, target: &str, id: &TxId) -> Result<Option<TxClock>, Error> {
+        let call =
+            self.inner.pool.in_cell(Call::new(Method::GET, target.to_owned()).header("transaction-id", id));
         let request = RoutedRequest::question(call, RowScope::Anywhere, self.deadline());
         let response = self.inner.run(&request).await?;
         match response.status {
@@ -389,6 +425,7 @@ impl Client {
                 || response.clock("read-txclock").ok_or_else(|| unusable("Read-TxClock is missing"));
             let row = match response.status {
                 200 => Row {
+                    readers: Readers::default(),
                     time: time_of(&response)?,
                     read_time: read_time()?,
                     value: Some(Value {
@@ -405,7 +442,7 @@ impl Client {
                     None => return Err(unusable("unexpected status 304")),
                 },
                 404 if response.refused().kind == "row-not-found" => {
-                    Row { time: time_of(&response)?, read_time: read_time()?, value: None }
+                    Row::new(None, time_of(&response)?, read_time()?)
                 }
                 _ => return Err(error_of(&response, None)),
             };
@@ -457,7 +494,7 @@ impl Inner {
     /// server determines their final content type.
     pub(crate) fn wrote(&self, table: &Table, key: &[u8], value: Option<Value>, time: TxClock) {
         if value.as_ref().is_none_or(|value| value.content_type == ContentType::Json) {
-            self.cache().put(table.name(), key, &Row { value, time, read_time: time });
+            self.cache().put(table.name(), key, &Row::new(value, time, time));
         }
     }
 }

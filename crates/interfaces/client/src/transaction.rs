@@ -16,7 +16,8 @@
 
 use crate::batch::{Batch, Kind};
 use crate::client::{Client, Inner, jitter};
-use crate::error::Error;
+use crate::decoded::{Readers, rewrite};
+use crate::error::{Error, Refused};
 use crate::rows::{Row, Table};
 use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
@@ -85,8 +86,10 @@ struct State {
     /// Set if the snapshot is too old: a requested row's history is no longer retained, or a lock
     /// was acquired later.
     overtaken: bool,
-    /// Set if the transaction created and then deleted a row without first reading it.
-    create_undone: bool,
+    /// The values that the closure has received, and the types as which it has decoded them.
+    decoded: BTreeMap<Name, (Value, Readers)>,
+    /// The first write that cannot be committed.
+    failure: Option<Error>,
     done: bool,
 }
 
@@ -100,6 +103,53 @@ impl State {
     /// Whether this run was invalidated in a way that a retry may resolve.
     fn is_overtaken(&self) -> bool {
         self.overtaken || self.is_torn()
+    }
+
+    /// Merges a write with the earlier writes to its row, and keeps the preconditions of all.
+    fn write(&mut self, name: Name, kind: Kind) -> Result<(), Error> {
+        let kind = match (kind, self.decoded.get(&name)) {
+            (Kind::Update(value), Some((stored, readers))) => {
+                Kind::Update(rewrite(stored, value, &readers.list())?)
+            }
+            (Kind::Delete, _) => {
+                self.decoded.remove(&name);
+                Kind::Delete
+            }
+            (kind, _) => kind,
+        };
+        let kind = match (self.writes.get(&name), kind) {
+            (Some(Kind::Create(_) | Kind::Update(_)), Kind::Create(_)) => {
+                let (table, key) = (name.0.name(), name.1.escape_ascii());
+                return Err(Error::Collision(Refused {
+                    status: 409,
+                    kind: "collision".to_owned(),
+                    detail: format!("this transaction has already written row \"{key}\" of table {table}"),
+                    request_id: String::new(),
+                    writer: None,
+                }));
+            }
+            // A create followed by an update is still a create.
+            (Some(Kind::Create(_)), Kind::Update(value)) => Kind::Create(value),
+            // A delete followed by a create is an update, because the row may already exist.
+            (Some(Kind::Delete), Kind::Create(value)) => Kind::Update(value),
+            (Some(Kind::Create(_)), Kind::Delete) => {
+                // A create followed by a delete leaves nothing to write, but still requires that
+                // the row did not exist. If the row was absent when it was read, the commit checks
+                // that it is unchanged. If it existed, the create must fail.
+                let Some(row) = self.reads.get(&name) else {
+                    let why = "a transaction cannot create and then delete the same row unless it reads the \
+                               row first; read the row before you create it";
+                    return Err(Error::Invalid { what: "transaction", why: why.to_owned() });
+                };
+                if row.value.is_none() {
+                    self.writes.remove(&name);
+                }
+                return Ok(());
+            }
+            (_, kind) => kind,
+        };
+        self.writes.insert(name, kind);
+        Ok(())
     }
 }
 
@@ -211,6 +261,18 @@ impl Transaction {
     /// transaction, `time` is zero.
     pub async fn get(&self, table: &Table, key: impl AsRef<[u8]>) -> Result<Row, Error> {
         let name = (table.clone(), Bytes::copy_from_slice(key.as_ref()));
+        let mut row = self.read(name.clone()).await?;
+        if let Some(value) = &row.value {
+            let mut state = self.run.state();
+            let known = state.decoded.remove(&name).filter(|it| it.0 == *value);
+            let decoded = known.unwrap_or_else(|| (value.clone(), Readers::recording()));
+            row.readers = decoded.1.clone();
+            state.decoded.insert(name, decoded);
+        }
+        Ok(row)
+    }
+
+    async fn read(&self, name: Name) -> Result<Row, Error> {
         if let Some(row) = self.run.at_hand(&name)? {
             return Ok(row);
         }
@@ -241,7 +303,9 @@ impl Transaction {
         }
     }
 
-    /// Writes a row, if the transaction commits.
+    /// Writes a row, if the transaction commits. If the transaction has decoded the row with
+    /// [`Row::json`], the fields that the type ignored and the digits that it rounded are kept. To
+    /// replace those too, delete the row first.
     pub fn put(&self, table: &Table, key: impl AsRef<[u8]>, value: Value) {
         self.write(table, key.as_ref(), Kind::Update(value));
     }
@@ -271,26 +335,9 @@ impl Transaction {
 
     fn write(&self, table: &Table, key: &[u8], kind: Kind) {
         let mut state = self.run.state();
-        let name = (table.clone(), Bytes::copy_from_slice(key));
-        let kind = match (state.writes.get(&name), kind) {
-            // A create followed by an update is still a create.
-            (Some(Kind::Create(_)), Kind::Update(value)) => Kind::Create(value),
-            // A delete followed by a create is an update, because the row may already exist.
-            (Some(Kind::Delete), Kind::Create(value)) => Kind::Update(value),
-            (Some(Kind::Create(_)), Kind::Delete) => {
-                // A create followed by a delete leaves nothing to write, but still requires that
-                // the row did not exist. If the row was absent when it was read, the commit checks
-                // that it is unchanged. If it existed, the create must fail.
-                match state.reads.get(&name).map(|row| row.value.is_none()) {
-                    Some(true) => drop(state.writes.remove(&name)),
-                    Some(false) => {}
-                    None => state.create_undone = true,
-                }
-                return;
-            }
-            (_, kind) => kind,
-        };
-        state.writes.insert(name, kind);
+        if let Err(error) = state.write((table.clone(), Bytes::copy_from_slice(key)), kind) {
+            state.failure.get_or_insert(error);
+        }
     }
 }
 
@@ -306,7 +353,7 @@ impl Run {
             return Err(Error::Invalid { what: "transaction", why: "already ended".to_owned() });
         }
         let read_time = state.span.map_or(TxClock::ZERO, |(_, to)| to);
-        let own = |value: Option<Value>| Row { value, time: TxClock::ZERO, read_time };
+        let own = |value: Option<Value>| Row::new(value, TxClock::ZERO, read_time);
         Ok(match state.writes.get(name) {
             Some(Kind::Create(value) | Kind::Update(value)) => Some(own(Some(value.clone()))),
             Some(Kind::Delete) => Some(own(None)),
@@ -399,11 +446,8 @@ impl Run {
             if let Some((latest, _)) = state.span.filter(|_| state.is_torn()) {
                 return Err(Overtaken::By(Error::Stale { latest }));
             }
-            if state.create_undone {
-                let why = "a transaction cannot create and then delete the same row unless it reads the row \
-                           first; read the row before you create it"
-                    .to_owned();
-                return Err(Overtaken::Not(Error::Invalid { what: "transaction", why }));
+            if let Some(error) = state.failure.take() {
+                return Err(Overtaken::Not(error));
             }
             state.writes.is_empty().then(|| std::mem::take(&mut state.reads))
         };
@@ -438,5 +482,66 @@ impl Run {
             Err(error @ Error::Collision(_)) if read => Err(Overtaken::By(error)),
             Err(error) => Err(Overtaken::Not(error)),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::rows::json;
+
+    fn name() -> Name {
+        (Table::id(1), Bytes::from_static(b"k"))
+    }
+
+    /// The row after an operation, or `None` if its precondition fails.
+    fn apply(row: Option<Value>, kind: &Kind) -> Option<Option<Value>> {
+        match kind {
+            Kind::Create(_) if row.is_some() => None,
+            Kind::Create(value) | Kind::Update(value) => Some(Some(value.clone())),
+            _ => Some(None),
+        }
+    }
+
+    #[test]
+    fn merged_writes_have_the_effect_of_their_sequence() {
+        for (length, code) in (1..=4).flat_map(|length| (0..3u32.pow(length)).map(move |it| (length, it))) {
+            let kinds = Vec::from_iter((0..length).map(|at| match code / 3u32.pow(at) % 3 {
+                0 => Kind::Create(json(&at).unwrap()),
+                1 => Kind::Update(json(&at).unwrap()),
+                _ => Kind::Delete,
+            }));
+            for (exists, is_read) in [(false, false), (false, true), (true, false), (true, true)] {
+                let (stored, mut state) = (exists.then(|| json("old").unwrap()), State::default());
+                state
+                    .reads
+                    .extend(is_read.then(|| (name(), Row::new(stored.clone(), TxClock(1), TxClock(2)))));
+                let merged = match kinds.iter().try_for_each(|kind| state.write(name(), kind.clone())) {
+                    Ok(()) => {
+                        state.writes.get(&name()).map_or(Some(stored.clone()), |it| apply(stored.clone(), it))
+                    }
+                    Err(Error::Invalid { .. }) if !is_read => continue,
+                    Err(_) => None,
+                };
+                assert_eq!(merged, kinds.iter().try_fold(stored, apply), "{kinds:?} {exists} {is_read}");
+            }
+        }
+    }
+
+    #[test]
+    fn a_write_keeps_the_fields_that_the_decoded_type_ignored() {
+        #[derive(serde::Serialize, serde::Deserialize)]
+        struct Counter {
+            n: u32,
+        }
+        let [stored, expected] = [1, 2].map(|n| json(&serde_json::json!({ "n": n, "other": true })).unwrap());
+        let row =
+            Row { readers: Readers::recording(), ..Row::new(Some(stored.clone()), TxClock(1), TxClock(2)) };
+        let mut state = State::default();
+        state.decoded.insert(name(), (stored, row.readers.clone()));
+        let next = Counter { n: row.json::<Counter>().unwrap().unwrap().n + 1 };
+        state.write(name(), Kind::Update(json(&next).unwrap())).unwrap();
+        assert_eq!(apply(None, &state.writes[&name()]), Some(Some(expected.clone())));
+        assert_eq!(row.updated(&next).unwrap(), expected);
     }
 }

@@ -232,3 +232,17 @@ async fn the_token_is_sent_only_to_the_admin_port_of_the_same_process() {
     let mixed = Config { admin_url: Some(format!("https://{}", admin.address())), ..config(&data) };
     assert_matches!(Client::connect(mixed).await, Err(Error::Invalid { what: "admin_url", .. }));
 }
+
+#[test]
+fn a_client_outlives_the_runtime_that_opened_its_connections() {
+    let runtime = || tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    let server = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
+    let peer = server.block_on(start(|_| committed(7)));
+    let (first, second) = (runtime(), runtime());
+    let client = first.block_on(Client::connect(config(&peer))).unwrap();
+    let put = || async { client.put(&Table::named("t"), "k", json(&1).unwrap()).await.unwrap().time };
+    assert_eq!(first.block_on(put()), TxClock(7));
+    assert_eq!(second.block_on(put()), TxClock(7), "the first runtime is idle");
+    drop(first);
+    assert_eq!(runtime().block_on(put()), TxClock(7), "the first runtime has ended");
+}

@@ -1,0 +1,114 @@
+use super::*;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+fn vectors(list: &str) -> Vec<Value> {
+    let all: Value = serde_json::from_str(include_str!("../../../../clients/vectors/values.json")).unwrap();
+    all[list].as_array().unwrap().clone()
+}
+
+fn modify<T: Serialize + DeserializeOwned>(
+    stored: &str,
+    change: impl FnOnce(&mut T),
+) -> Result<String, String> {
+    let mut value = serde_json::from_str(stored).unwrap();
+    change(&mut value);
+    rewrite(stored, &encode(&value).unwrap(), &[Reader::of::<T>()]).map(Into::into)
+}
+
+#[derive(Serialize, Deserialize)]
+struct Order {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    note: Option<String>,
+    lines: Vec<Line>,
+}
+
+#[derive(Serialize, Deserialize)]
+struct Line {
+    n: u32,
+}
+
+#[test]
+fn long_numbers_are_found_outside_strings() {
+    for case in vectors("numbers") {
+        let text = case["text"].as_str().unwrap();
+        assert_eq!(
+            has_long_number(format!("[true,{text}]").as_bytes()),
+            case["kind"] != "ordinary",
+            "{text}"
+        );
+        assert!(!has_long_number(format!(r#"["\"{text}\\"]"#).as_bytes()), "{text}");
+    }
+}
+
+#[test]
+fn changing_one_field_changes_no_other() {
+    for document in vectors("documents") {
+        let stored = document.as_str().unwrap();
+        let expected = Ok(stored.replace(r#""n":1"#, r#""n":2"#));
+        assert_eq!(modify(stored, |it: &mut Value| it["n"] = json!(2)), expected);
+        assert_eq!(modify(stored, |it: &mut Line| it.n = 2), expected);
+    }
+}
+
+#[test]
+fn a_removed_field_stays_removed_and_unknown_fields_follow_their_elements() {
+    let stored = r#"{"note":"x","lines":[{"n":1,"a":1},{"n":2,"b":2}],"c":3}"#;
+    let after = |change: fn(&mut Order)| modify(stored, change).map(|it| it.replace('"', ""));
+    assert_eq!(after(|it| it.note = None).unwrap(), "{lines:[{n:1,a:1},{n:2,b:2}],c:3}");
+    assert_eq!(after(|it| it.lines.reverse()).unwrap(), "{note:x,lines:[{n:2,b:2},{n:1,a:1}],c:3}");
+    assert_eq!(after(|it| it.lines[0].n = 2).unwrap(), "{note:x,lines:[{n:2,a:1},{n:2,b:2}],c:3}");
+    assert_eq!(after(|it| it.lines = it.lines.split_off(1)).unwrap(), "{note:x,lines:[{n:2,b:2}],c:3}");
+    let inserted = after(|it| it.lines.insert(0, Line { n: 0 }));
+    assert_eq!(inserted.unwrap(), "{note:x,lines:[{n:0},{n:1,a:1},{n:2,b:2}],c:3}");
+    assert!(after(|it| it.lines = vec![Line { n: 5 }]).unwrap_err().contains("/lines"));
+    assert_eq!(modify(stored, |it: &mut Value| *it = json!({"c": 3})).unwrap(), r#"{"c":3}"#);
+}
+
+#[test]
+fn an_instant_keeps_its_sortable_text() {
+    let stored = r#""2027-01-01T12:00:00.500000Z""#;
+    let after = |text: &str| modify(stored, |it: &mut String| *it = text.to_owned()).unwrap();
+    assert_eq!(after("2027-01-01T12:00:00.500Z"), stored);
+    assert_eq!(after("2027-01-01T12:00:00.501Z"), r#""2027-01-01T12:00:00.501Z""#);
+}
+
+#[test]
+fn numbers_that_are_not_finite_are_rejected() {
+    assert!(encode(&f64::NAN).is_err());
+    assert!(encode(&[Some((1, f32::INFINITY))]).is_err());
+    assert_eq!(encode(&(None::<f64>, 1.5, u128::MAX)).unwrap(), format!("[null,1.5,{}]", u128::MAX));
+}
+
+/// Draws from a linear congruential generator.
+fn below(seed: &mut u64, bound: u64) -> u64 {
+    *seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+    (*seed >> 33) % bound
+}
+
+fn random_json(seed: &mut u64, depth: u64) -> String {
+    let digits =
+        |seed: &mut u64| String::from_iter((0..=below(seed, 25)).map(|_| (1 + below(seed, 9)).to_string()));
+    match below(seed, if depth == 0 { 4 } else { 6 }) {
+        0 => digits(seed),
+        1 => format!("-{}.{}", digits(seed), digits(seed)),
+        2 => format!("0.{}e{}", digits(seed), below(seed, 300)),
+        3 => ["null", "true", r#""é\n""#][below(seed, 3) as usize].to_owned(),
+        4 => format!(
+            "[{}]",
+            Vec::from_iter((0..below(seed, 4)).map(|_| random_json(seed, depth - 1))).join(",")
+        ),
+        _ => format!(r#"{{"z":{},"a":{}}}"#, random_json(seed, depth - 1), random_json(seed, depth - 1)),
+    }
+}
+
+#[test]
+fn random_values_survive_a_read_modify_write() {
+    for seed in 0..500 {
+        let other = random_json(&mut { seed }, 3);
+        let [stored, expected] = [1, 2].map(|n| format!(r#"{{"other":{other},"n":{n}}}"#));
+        assert_eq!(modify(&stored, |it: &mut Value| it["n"] = json!(2)).unwrap(), expected, "seed {seed}");
+        assert_eq!(modify(&stored, |it: &mut Line| it.n = 2).unwrap(), expected, "seed {seed}");
+    }
+}

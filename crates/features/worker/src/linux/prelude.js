@@ -4,7 +4,7 @@
 // Reports are built as text, because that is faster than objects. "Members" are the text of a JSON
 // object without its braces.
 
-const { stringify, parse } = JSON
+const { stringify } = JSON
 const WRITE = 0, EMIT = 1, REPLIES = 2
 const SETTINGS = ["table", "on", "allow", "limits"] // the exports that are not handlers
 
@@ -15,69 +15,57 @@ let run // the running workflow
 let ahead = {} // responses that came with the call and are still valid
 const uncaught = new Map() // rejected promises without a handler, with their reasons and steps
 const bugs = new WeakSet() // errors for invalid requests and values
-let isEncoding = false // whether `json` is running
+let exact // the lossless JSON of the JavaScript client
+let races // the exports of `races.js`, if the app has workflows
 
 // ---- Values and keys
 
-/** Formats a Date with six fractional digits, as the clients do, so that indexes agree. */
-function instant(date) {
-  return date.toISOString().replace("Z", "000Z")
+/** Bytes within JSON become base64. */
+function encodeBytes(part) {
+  return part instanceof Uint8Array ? `"${part.toBase64()}"` : undefined
 }
 
-/** A replacer that rejects what `JSON.stringify` would silently turn into null or {}. */
-function rejectLossy(field, value) {
-  const isOpaque = value instanceof Map || value instanceof Set || value instanceof Promise
-  if (!isOpaque && (typeof value !== "number" || Number.isFinite(value))) return value
-  const what = isOpaque ? `a ${value[Symbol.toStringTag]}` : value
-  throw new TypeError(`${what}${field && ` in the field "${field}"`} has no JSON form`)
+/** Also rejects an integer that has probably been rounded, for example by `JSON.parse`. */
+function encodeInRow(part) {
+  const isLong = Number.isInteger(part) && !Number.isSafeInteger(part) && Math.abs(part) < 1e21
+  if (!isLong || BigInt(part) === BigInt(String(part))) return encodeBytes(part)
+  throw new RangeError(`${part} exceeds 53 bits and may have been rounded; use a bigint`)
 }
 
-/** A replacer that rejects an integer that may have been rounded when its row or input was read. */
-function rejectRounded(field, value) {
-  if (!Number.isInteger(value) || Number.isSafeInteger(value) || Math.abs(value) >= 1e21) return value
-  const where = field && ` in the field "${field}"`
-  throw new RangeError(`${value}${where} exceeds 53 bits and may have been rounded; store it as a string`)
+/** Other servers get a Date in its standard form. */
+function encodeInRequest(part) {
+  return part instanceof Date ? `"${part.toISOString()}"` : encodeBytes(part)
 }
 
-function rowJson(value) {
-  const text = json(value)
-  if (/(9|\d\d)\d{15}/.test(text)) stringify(value, rejectRounded)
-  return text
+function json(value, encodeSpecial = encodeBytes) {
+  try {
+    return exact.stringify(value, encodeSpecial)
+  } catch (error) {
+    if (error instanceof Error) bugs.add(error)
+    throw error
+  }
+}
+
+/** A message from the host, which is still text if it has a long number. */
+function parsed(message) {
+  return typeof message === "string" ? exact.parse(message) : message
 }
 
 /** Encodes a value as JSON fields. */
-function pack(value, contentType, encode = json) {
+function pack(value, contentType, encodeSpecial) {
   let base64
   if (value instanceof Uint8Array) {
     base64 = value.toBase64()
     contentType ??= value.contentType
   } else if (contentType !== undefined) {
-    base64 = native.encodeText(typeof value === "string" ? value : encode(value))
-  } else return `"value":${encode(value)}`
+    base64 = native.encodeText(typeof value === "string" ? unicode("a text", value) : json(value, encodeSpecial))
+  } else return `"value":${json(value, encodeSpecial)}`
   return `"base64":"${base64}"${optional("contentType", contentType)}`
 }
 
-/** Encodes a value that may end up in a row, so a Date gets the form that indexes expect. */
-function json(value) {
-  isEncoding = true
-  try {
-    return standardJson(value)
-  } finally {
-    isEncoding = false
-  }
-}
-
-function standardJson(value) {
-  try {
-    const text = stringify(value)
-    if (text === undefined) throw new TypeError(`a value must be JSON or bytes, not ${typeof value}`)
-    // A replacer is slow, so it runs only if something may have been lost.
-    if (text.includes("null") || text.includes("{}")) stringify(value, rejectLossy)
-    return text
-  } catch (error) {
-    if (error instanceof Error) bugs.add(error)
-    throw error
-  }
+function unicode(what, text) {
+  if (text.isWellFormed()) return text
+  throw new TypeError(`${what} cannot contain an unpaired surrogate`)
 }
 
 function optional(name, value) {
@@ -122,8 +110,8 @@ function unpack(message) {
 
 /** A name or a key as JSON. */
 function quoted(what, text) {
-  if (typeof text === "string") return stringify(text)
-  if (Number.isFinite(text) || typeof text === "bigint") return `"${text}"`
+  if (typeof text === "string") return stringify(unicode(what, text))
+  if (Number.isFinite(text) || typeof text === "bigint" || text instanceof exact.ExactNumber) return `"${text}"`
   const found = text instanceof Date ? "a Date" : show(text)
   throw new TypeError(`${what} must be a string or a number, not ${found}`)
 }
@@ -173,7 +161,7 @@ function send(members) {
     if (run) run.stopped = true
     throw new Error("this attempt was aborted and will be retried")
   }
-  return response
+  return parsed(response)
 }
 
 /** Returns a successful response, or throws its error. */
@@ -225,7 +213,7 @@ function write(op, table, key, value, options) {
   ahead.row = undefined
   checkOptions(options, "contentType", "expiresIn")
   const expiry = optional("expiresIn", options?.expiresIn?.toString())
-  const content = pack(value, options?.contentType, rowJson)
+  const content = pack(value, options?.contentType, encodeInRow)
   native.add(WRITE, `{"op":"${op}",${row(table, key)},${content}${expiry}}`)
 }
 
@@ -295,8 +283,9 @@ class Db {
     let members = `"table":${quoted("a table", table)},"index":${quoted("an index", index)}`
     for (const name of ["is", "from", "to"]) {
       if (!(name in options)) continue
-      const value = options[name] instanceof Date ? instant(options[name]) : options[name]
-      if (typeof value !== "string" && typeof value !== "boolean" && !Number.isFinite(value)) {
+      const value = exact.instantOf(options[name]) ?? options[name]
+      const isNumber = Number.isFinite(value) || typeof value === "bigint" || value instanceof exact.ExactNumber
+      if (typeof value !== "string" && typeof value !== "boolean" && !isNumber) {
         throw new TypeError(`"${name}" must be a string, a number or a boolean, not ${show(value)}`)
       }
       if (name !== "is" && "is" in options) throw new TypeError(`"is" excludes "${name}"`)
@@ -374,8 +363,8 @@ function conclude(result) {
 
 // ---- Workflows
 //
-// Operations wait in a queue. `advance` starts the next one only when no other code can run. So
-// their order does not depend on whether a step is carried out or skipped.
+// `advance` lets the scheduler start or end an operation only when no other code can run. So their
+// order does not depend on whether a step is carried out or skipped.
 
 /** Runs `f`, and returns an object whose `ended`, `value` and `failed` are set on completion. */
 function watch(f) {
@@ -408,27 +397,40 @@ function misuse(error) {
   return error
 }
 
-/** Queues an operation. `start` gets the functions that settle its promise. */
-function enqueue(flow, start) {
+/**
+ * Hands an operation to the scheduler. `settle` gets the host's response, and the function that
+ * fulfils the promise. The workflow may catch an error, unless the request was invalid.
+ */
+function enqueue(flow, { kind, question, duration, prepare, settle }) {
   checkFlow(flow)
   if (run.step) {
     throw new TypeError("within a step, only flow.fetch, flow.secret and flow.log can be used")
   }
-  return new Promise((resolve, reject) => run.queue.push(() => start(resolve, reject)))
-}
-
-/** Queues a host request. The workflow may catch its error, unless the request was invalid. */
-function enqueueQuestion(flow, question) {
   // Capture the stack now, because a later error would have no location in the script.
   const origin = new Error()
-  return enqueue(flow, (resolve, reject) => {
-    try {
-      resolve(question())
-    } catch (error) {
-      error.stack = origin.stack
-      if (!run.stopped) reject(isBug(error) ? misuse(error) : error)
-    }
+  const locate = error => Object.assign(error, { stack: origin.stack })
+  const { promise, resolve, reject } = races.operation()
+  run.scheduler.add({
+    kind,
+    promise,
+    duration,
+    ask(wait) {
+      try {
+        prepare?.()
+        return sendBetweenSteps(wait ? `${question},${wait}` : question)
+      } catch (error) {
+        throw locate(error)
+      }
+    },
+    settle(response) {
+      try {
+        settle(response, resolve)
+      } catch (error) {
+        reject(isBug(locate(error)) ? misuse(error) : error)
+      }
+    },
   })
+  return promise
 }
 
 function packRetry(options) {
@@ -441,11 +443,10 @@ function packRetry(options) {
 }
 
 /** The exception for a step whose failure the host has recorded. */
-function stepFailure(step, { error, status, index }, origin) {
+function stepFailure(step, { error, status, index }) {
   const failure = status === undefined
     ? Object.assign(new Error(error), { name: "StepFailed", step })
     : refusal(status, error)
-  failure.stack = origin.stack
   if (index !== undefined) failure.index = index
   return failure
 }
@@ -453,14 +454,18 @@ function stepFailure(step, { error, status, index }, origin) {
 function enqueueStep(flow, name, f, options, mayFetch) {
   const question = `"step":${quoted("the name of a step", name)}${packRetry(options)}`
   if (typeof f !== "function") throw new TypeError("a step requires a function")
-  const origin = new Error()
-  return enqueue(flow, (resolve, reject) => {
-    run.steps++
-    const response = sendBetweenSteps(question)
-    if (response.error !== undefined) return reject(stepFailure(`${name}`, response, origin))
-    if (response.done) return resolve(unpack(response))
-    run.step = { resolve, mayFetch }
-    run.step.state = watch(f)
+  let number // the same in every attempt
+  return enqueue(flow, {
+    kind: "step",
+    question,
+    prepare: () => (number ??= ++run.steps),
+    settle(response, resolve) {
+      if (response.error !== undefined) throw stepFailure(`${name}`, response)
+      if (response.done) return resolve(unpack(response))
+      run.step = { resolve, mayFetch, number }
+      races.suspend()
+      run.step.state = watch(f)
+    },
   })
 }
 
@@ -480,7 +485,7 @@ function fingerprint(f) {
 function useBody() {
   throw new TypeError("the response of flow.fetch is already parsed; use its body property")
 }
-const RESPONSE = { json: useBody, text: useBody }
+const RESPONSE = { json: { value: useBody }, text: { value: useBody } }
 
 class Flow {
   constructor(call) {
@@ -496,7 +501,7 @@ class Flow {
   transaction(name, f, options) {
     if (typeof name === "function") return this.transaction(`transaction ${fingerprint(name)}`, name, f)
     if (typeof f !== "function") throw new TypeError("a transaction requires a function")
-    return enqueueStep(this, name, () => transact(run.call, run.steps, f), options, false)
+    return enqueueStep(this, name, () => transact(run.call, run.step.number, f), options, false)
   }
 
   secret(name) {
@@ -523,37 +528,42 @@ class Flow {
       const plain = typeof body === "string" ? "text/plain; charset=utf-8" : undefined
       members += body?.[Symbol.toStringTag] === "URLSearchParams"
         ? `,${pack(`${body}`, named?.[1] ?? "application/x-www-form-urlencoded")}`
-        : `,${pack(body, named?.[1] ?? plain, standardJson)}`
+        : `,${pack(body, named?.[1] ?? plain, encodeInRequest)}`
     }
     const response = send(`"fetch":{${members}}`)
     const ok = response.status >= 200 && response.status < 300
     if (!ok && !response.invalid) run.step.fetchFailed = true
     succeeded(response, response.invalid)
     const content = response.text ?? unpack(response)
-    return { __proto__: RESPONSE, status: response.status, ok, headers: response.headers, body: content }
+    const fields = { status: response.status, ok, headers: response.headers, body: content }
+    return Object.defineProperties(fields, RESPONSE)
   }
 
   call(name, data, options) {
     checkOptions(options, "key", "contentType")
     const question = `"call":{${addressed(name, data, options)}}`
-    return enqueueQuestion(this, () => {
-      const replies = succeeded(sendBetweenSteps(question)).replies.map(unpack)
-      return replies.length > 1 ? replies : replies[0]
-    })
+    const settle = (response, resolve) => {
+      const replies = succeeded(response).replies.map(unpack)
+      resolve(replies.length > 1 ? replies : replies[0])
+    }
+    return enqueue(this, { kind: "call", question, settle })
   }
 
   sleep(time) {
     if (typeof time !== "string") throw new TypeError('flow.sleep needs a duration such as "10m"')
     const question = `"sleep":${stringify(time)}`
-    return enqueueQuestion(this, () => void succeeded(sendBetweenSteps(question), true))
+    const settle = (response, resolve) => resolve(void succeeded(response, true))
+    return enqueue(this, { kind: "sleep", question, duration: time, settle })
   }
 
   finish(reply, options) {
     checkOptions(options, "contentType")
     const item = reply === undefined ? undefined : `{${pack(reply, options?.contentType)}}`
-    return enqueueQuestion(this, () => {
-      if (item) native.add(REPLIES, item)
-      succeeded(sendBetweenSteps('"finish":true'))
+    return enqueue(this, {
+      kind: "finish",
+      question: '"finish":true',
+      prepare: () => item && native.add(REPLIES, item),
+      settle: (response, resolve) => resolve(void succeeded(response)),
     })
   }
 
@@ -600,7 +610,7 @@ const GLOBALS = {
 }
 const libraries = Object.create(null)
 
-/** The exports of a module in `globals/`, which is compiled on first use. */
+/** The exports of one of the runtime's modules, which is compiled on first use. */
 export function library(name) {
   return (libraries[name] ??= native.load(name, { native, library, checkOptions, useRandomness }))
 }
@@ -625,6 +635,8 @@ function useRandomness() {
 
 export function connect(functions) {
   native = functions
+  exact = library("json")
+  globalThis.ExactNumber = exact.ExactNumber
   Error.stackTraceLimit = 20 // leaves room for this module's frames, which reports omit
   for (const from in GLOBALS) for (const name of GLOBALS[from]) defineLazily(name, from)
   globalThis.console = { log, debug: log, info: log, warn: log, error: log }
@@ -635,10 +647,13 @@ export function connect(functions) {
     }
     throw refusal(status, show(detail).toWellFormed())
   }
-  const { toJSON } = Date.prototype
-  Date.prototype.toJSON = function () {
-    return isEncoding ? instant(this) : toJSON.call(this)
-  }
+  // Otherwise `JSON.stringify` would throw for a row that has a long integer.
+  Object.defineProperty(BigInt.prototype, "toJSON", {
+    value() {
+      return JSON.rawJSON(String(this))
+    },
+    writable: true,
+  })
   // Otherwise bytes within JSON would become an object with a field for each byte.
   Object.defineProperty(Uint8Array.prototype, "toJSON", {
     value() {
@@ -672,6 +687,7 @@ export function describe(module) {
     on[name] = []
     if (isWorkflow) workflows.push(name)
   }
+  if (workflows.length > 0) native.observePromises((races = library("races")))
   if (module.on !== undefined && (typeof module.on !== "object" || Array.isArray(module.on))) {
     throw new TypeError('`on` must be an object such as { ship: "table orders" }')
   }
@@ -686,7 +702,8 @@ export function describe(module) {
 }
 
 /** Starts a call. Returns the fields of the last report, or undefined for a workflow. */
-export function begin(call) {
+export function begin(message) {
+  const call = parsed(message)
   const handler = handlers.get(call.handler)
   if (!handler) throw new Error(`the app has no handler ${call.handler}`)
   const { f, isWorkflow } = handler, data = unpack(call)
@@ -697,13 +714,16 @@ export function begin(call) {
     throwUncaught()
     return conclude(result)
   }
-  run = { call, flow: new Flow(call), queue: [], steps: 0 }
+  const { Scheduler } = library("scheduler")
+  run = { call, flow: new Flow(call), scheduler: new Scheduler(sendBetweenSteps), steps: 0 }
+  races.track(true)
   run.state = watch(() => f(data, run.flow))
 }
 
 /** Runs a workflow's next operation when no other code can run. The result is as for `begin`. */
 export function advance() {
   const { step, state } = run
+  races.idle()
   if (run.stopped) return ""
   if (run.misuse) throw run.misuse
   if (state.failed) throw state.value
@@ -714,8 +734,8 @@ export function advance() {
     const result = step.state.value === undefined ? "{}" : `{${pack(step.state.value)}}`
     succeeded(sendBetweenSteps(`"done":${result}`))
     run.step = undefined
-    step.resolve(unpack(parse(result)))
-  } else if (run.queue.length > 0) run.queue.shift()()
+    step.resolve(unpack(exact.parse(result)))
+  } else if (run.scheduler.advance(state.ended)) return
   else if (uncaught.size > 0) throwUncaught()
   else if (state.ended) return conclude(state.value)
   else throw new TypeError("the workflow awaits a promise that can never settle")
@@ -743,5 +763,6 @@ export function isBug(error) {
 
 /** Ends a call. */
 export function close() {
+  if (run) races.track(false)
   run = openDb = undefined
 }

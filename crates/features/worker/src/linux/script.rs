@@ -7,7 +7,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use base64::prelude::{BASE64_STANDARD, Engine};
-use rquickjs::{Coerced, Context, Ctx, Error, Exception, FromJs, Function, Module, Object, Runtime, Value};
+use rquickjs::promise::{PromiseHookType, PromiseState};
+use rquickjs::{
+    Coerced, Context, Ctx, Error, Exception, FromJs, Function, IntoJs, Module, Object, Runtime, Value,
+};
 
 use super::globals;
 use super::host::{Host, Settings};
@@ -35,6 +38,7 @@ pub fn serve(host: &Arc<Host>, settings: &Settings, code: Vec<u8>) -> Result<!, 
         flag.get()
     })));
     runtime.set_host_promise_rejection_tracker(Some(Box::new(track_rejection)));
+    runtime.set_promise_hook(Some(Box::new(observe_promise)));
     context.with(|ctx| {
         let script = Script { ctx, host, settings, formatter, interrupted };
         // Freeing a full or inconsistent heap is slow and pointless.
@@ -49,6 +53,30 @@ fn track_rejection<'js>(ctx: Ctx<'js>, promise: Value<'js>, reason: Value<'js>, 
         && track.call::<_, ()>((promise, reason, handled)).is_err()
     {
         ctx.catch();
+    }
+}
+
+/// Calls `observe` in `races.js`, whose exports are stored as the context's user data if the app
+/// has workflows.
+fn observe_promise<'js>(ctx: Ctx<'js>, event: PromiseHookType, promise: Value<'js>, _parent: Value<'js>) {
+    let event = match event {
+        PromiseHookType::Init => 0,
+        PromiseHookType::Before => 1,
+        PromiseHookType::After => 2,
+        PromiseHookType::Resolve => return,
+    };
+    if let Some(races) = ctx.userdata::<Object<'js>>()
+        && races.get("observe").and_then(|it: Function<'js>| it.call::<_, ()>((event, promise))).is_err()
+    {
+        ctx.catch();
+    }
+}
+
+/// Parses a message from the host. If that would round a number, the prelude gets the text instead.
+fn parse_message<'js>(ctx: &Ctx<'js>, message: Vec<u8>) -> rquickjs::Result<Value<'js>> {
+    match skein_json::has_long_number(&message) {
+        true => String::from_utf8_lossy(&message).as_ref().into_js(ctx),
+        false => ctx.json_parse(message),
     }
 }
 
@@ -166,7 +194,7 @@ impl<'js> Script<'_, 'js> {
         natives.set("add", Function::new(ctx(), add)?)?;
         let host = self.host.clone();
         let ask = move |ctx: Ctx<'js>, members: String| match host.ask(&members) {
-            Ok(Some(response)) => ctx.json_parse(response),
+            Ok(Some(response)) => parse_message(&ctx, response),
             Ok(None) => Ok(Value::new_undefined(ctx)),
             Err(error) => Err(Exception::throw_range(&ctx, error)),
         };
@@ -181,6 +209,12 @@ impl<'js> Script<'_, 'js> {
         natives.set("encodeText", Function::new(ctx(), encode)?)?;
         let decode = |base64: String| String::from_utf8(BASE64_STANDARD.decode(base64).ok()?).ok();
         natives.set("decodeText", Function::new(ctx(), decode)?)?;
+        let is_pending = |value: Value<'js>| value.as_promise().map(|it| it.state() == PromiseState::Pending);
+        natives.set("isPending", Function::new(ctx(), is_pending)?)?;
+        let observe = |ctx: Ctx<'js>, races: Object<'js>| {
+            ctx.store_userdata(races).map(drop).map_err(|_| Error::Unknown)
+        };
+        natives.set("observePromises", Function::new(ctx(), observe)?)?;
         natives.set("load", Function::new(ctx(), globals::load)?)?;
         natives.set("compute", Function::new(ctx(), globals::compute)?)?;
         Ok(natives)
@@ -188,7 +222,7 @@ impl<'js> Script<'_, 'js> {
 
     /// Runs a call, and returns the JSON fields of its final report.
     fn call(&self, driver: &Driver<'js>, call: Vec<u8>) -> rquickjs::Result<String> {
-        let mut members: Option<String> = driver.begin.call((self.ctx.json_parse(call)?,))?;
+        let mut members: Option<String> = driver.begin.call((parse_message(&self.ctx, call)?,))?;
         // Each iteration sends a request to the host, or ends a step.
         loop {
             if let Some(members) = members {

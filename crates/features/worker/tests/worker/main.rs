@@ -6,8 +6,10 @@
 mod errors;
 mod globals;
 mod hostile;
+mod races;
 mod rust;
 mod transactions;
+mod values;
 mod wasm;
 mod workflows;
 

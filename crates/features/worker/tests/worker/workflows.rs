@@ -29,7 +29,7 @@ fn steps_run_once_and_are_skipped_later() {
 }
 
 #[test]
-fn operations_run_in_the_order_in_which_they_were_invoked() {
+fn a_sequential_history_is_replayed_in_the_order_of_invocation() {
     let mut worker = workflow(
         r#"const all = await Promise.all([
           flow.step("a", async () => { await 0; await 0; return new Date(0) }),
@@ -41,11 +41,16 @@ fn operations_run_in_the_order_in_which_they_were_invoked() {
         flow.finish(typeof all[0])
         return all.slice(2)"#,
     );
-    assert_eq!(worker.call("f", json!(0)), json!({"step": "a"}));
+    let sequential = || json!({"sequential": true});
+    assert_eq!(worker.call("f", json!(0)), json!({"timers": ["3d"]}));
+    assert_eq!(worker.round_trip(sequential()), json!({"step": "a"}));
     assert_eq!(worker.round_trip(json!({})), json!({"done": {"value": "1970-01-01T00:00:00.000000Z"}}));
-    assert_eq!(worker.round_trip(json!({})), json!({"sleep": "3d"}));
-    assert_eq!(worker.round_trip(json!({})), json!({"call": {"name": "x@one", "key": "k", "value": 1}}));
+    worker.round_trip(json!({}));
+    assert_eq!(worker.round_trip(sequential()), json!({"sleep": "3d"}));
+    worker.round_trip(json!({}));
+    assert_eq!(worker.round_trip(sequential()), json!({"call": {"name": "x@one", "key": "k", "value": 1}}));
     worker.round_trip(json!({"replies": [{"value": 1}]}));
+    worker.round_trip(sequential());
     worker.round_trip(json!({"replies": [{"value": 2}, {"value": 3}]}));
     let report = worker.round_trip(json!({"error": "no", "status": 409}));
     assert_eq!(report, json!({"replies": [{"value": "string"}], "finish": true}));
@@ -155,8 +160,9 @@ fn a_workflow_can_compensate_for_a_recorded_failure() {
         (json!({"error": "no", "status": 402}), json!(["Refusal", "no", 402])),
     ] {
         worker.call("f", json!(0));
-        assert_eq!(worker.round_trip(failure), json!({"sleep": "1s"}));
-        assert_eq!(worker.round_trip(json!({})), json!({"step": "undo"}));
+        worker.round_trip(json!({"due": [5]}));
+        assert_eq!(worker.round_trip(failure), json!({"wait": {"until": 5, "calls": []}}));
+        assert_eq!(worker.round_trip(json!({"now": 5})), json!({"step": "undo"}));
         assert_eq!(worker.round_trip(json!({})), json!({"done": {"value": seen}}));
         assert_eq!(worker.round_trip(json!({})), json!({}));
     }
@@ -167,7 +173,7 @@ fn a_failed_request_excuses_neither_a_typo_nor_an_invalid_result() {
     for (statuses, mistake, is_bug) in [
         ([503, 200], "null.x", false),
         ([200, 503], "return NaN", true),
-        ([200, 503], "return 1n", true),
+        ([200, 503], "return /a/", true),
         ([200, 503], "return new Date(NaN)", true),
         ([200, 503], "typo", true),
     ] {

@@ -1,7 +1,8 @@
 // `structuredClone` from the HTML Standard, without transfer. QuickJS has a serialiser, but it is
 // accessible only through unsafe code.
 
-const { checkOptions } = import.meta.prelude
+const { checkOptions, library } = import.meta.prelude
+const { ExactNumber } = library("json")
 
 const ERRORS = [EvalError, RangeError, ReferenceError, SyntaxError, TypeError, URIError]
 const WRAPPERS = [Boolean, Number, String, BigInt]
@@ -18,7 +19,7 @@ function define(object, name, value, enumerable) {
 /** Copies a value. `copies` maps the objects visited so far to their copies. */
 function clone(value, copies) {
   if (typeof value === "function" || typeof value === "symbol") reject(typeof value)
-  if (typeof value !== "object" || value === null) return value
+  if (typeof value !== "object" || value === null || value instanceof ExactNumber) return value
   if (copies.has(value)) return copies.get(value)
   const remember = copy => (copies.set(value, copy), copy)
   const type = Object.prototype.toString.call(value).slice(8, -1)

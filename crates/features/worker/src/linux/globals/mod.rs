@@ -23,11 +23,14 @@ pub fn declare_crypto<'js>(ctx: Ctx<'js>, library: Function<'js>) -> Result<()> 
     Module::declare(ctx, "skein:crypto", source)?.meta()?.set("library", library)
 }
 
-/// Evaluates a module of this directory with `import.meta.prelude` set, and returns its exports.
+/// Evaluates a module of the runtime with `import.meta.prelude` set, and returns its exports.
 pub fn load<'js>(ctx: Ctx<'js>, name: String, prelude: Object<'js>) -> Result<Object<'js>> {
     let source = match name.as_str() {
         "clone" => include_str!("clone.js"),
         "crypto" => include_str!("crypto.js"),
+        "json" => include_str!("../../../../../../clients/js/src/json.js"),
+        "races" => include_str!("../races.js"),
+        "scheduler" => include_str!("../scheduler.js"),
         "text" => include_str!("text.js"),
         "url" => include_str!("url.js"),
         _ => return Err(Error::Unknown),

@@ -1,0 +1,152 @@
+// Cooperative scheduling of a workflow's operations; see "Concurrent operations" in
+// docs/WORKERS.md. Each decision depends only on the code and on recorded responses, so a replay
+// makes the same decisions.
+
+/** @type {typeof import("./races.js")} */
+const { deadlineOf, hasWaiters, isLost } = /** @type {any} */ (import.meta).prelude.library("races")
+
+/** The maximum number of calls that a workflow waits for at once. */
+const CALLS_MAX = 16
+
+/**
+ * @typedef {object} Operation
+ * @property {"step" | "sleep" | "call" | "finish"} kind
+ * @property {Promise<unknown>} promise
+ * @property {(wait?: string) => any} ask Sends the request, with the fields of `wait` if given.
+ * @property {(response: object) => void} settle
+ * @property {string} [duration] The duration of a sleep.
+ * @property {number} [deadline] When a rival of the step was due during its last attempt.
+ * @property {number} [position] The host's number for a call or step that has started.
+ */
+
+/** A sleep, or a step that waits for a retry. @typedef {Operation & {due: number}} Timer */
+
+export class Scheduler {
+  #send
+  /** The operations that can start, oldest first. @type {Operation[]} */
+  #queue = []
+  /** @type {Operation[]} */
+  #newSleeps = []
+  /** Sorted by due time. @type {Timer[]} */
+  #timers = []
+  /** @type {Operation[]} */
+  #calls = []
+  #clock = 0
+  #isConcurrent = false
+  #hasReturned = false
+
+  /**
+   * `send` sends the fields of a request to the host, and returns its response.
+   * @param {(fields: string) => any} send
+   */
+  constructor(send) {
+    this.#send = send
+  }
+
+  /** @param {Operation} operation */
+  add(operation) {
+    if (this.#isConcurrent && operation.kind === "sleep") this.#newSleeps.push(operation)
+    else this.#queue.push(operation)
+  }
+
+  /** Advances one operation. Returns false if none is wanted. @param {boolean} hasReturned */
+  advance(hasReturned) {
+    this.#hasReturned = hasReturned
+    if (!this.#isConcurrent) {
+      if (this.#queue.length === 0) return false
+      const isAlone = this.#queue.length === 1 && this.#isWanted(this.#queue[0])
+      if (isAlone || !this.#beginConcurrency()) return this.#runAlone(remove(this.#queue, this.#queue[0]))
+    }
+    const next = this.#queue.find(this.#isWanted)
+    const calls = this.#calls.filter(this.#isWanted)
+    if (this.#newSleeps.length > 0) {
+      const isAlone = this.#newSleeps.length === 1 && this.#isWanted(this.#newSleeps[0]) &&
+        !next && calls.length === 0 && !this.#timers.some(this.#isWanted)
+      if (isAlone) return this.#runAlone(remove(this.#newSleeps, this.#newSleeps[0]))
+      this.#startTimers(this.#newSleeps.splice(0))
+    }
+    const timer = this.#timers.find(this.#isWanted)
+    if (timer && timer.due <= this.#clock) this.#fire(timer)
+    else if (next || timer || calls.length > 0) {
+      this.#run(next?.kind === "call" && calls.length >= CALLS_MAX ? undefined : next, timer, calls)
+    } else return false
+    return true
+  }
+
+  /** @param {Operation} operation */
+  #isWanted = ({ kind, promise }) =>
+    !isLost(promise) && !(this.#hasReturned && kind === "sleep" && !hasWaiters(promise))
+
+  /** @param {Operation} operation */
+  #runAlone(operation) {
+    operation.settle(operation.ask())
+    return true
+  }
+
+  /** Returns false if the history was recorded with one operation at a time. */
+  #beginConcurrency() {
+    if (!this.#startTimers(this.#queue.filter(it => it.kind === "sleep"))) return false
+    this.#queue = this.#queue.filter(it => it.kind !== "sleep")
+    return (this.#isConcurrent = true)
+  }
+
+  /** @param {Operation[]} sleeps */
+  #startTimers(sleeps) {
+    /** @type {{due?: number[]}} */
+    const { due } = this.#send(`"timers":${JSON.stringify(sleeps.map(it => it.duration))}`)
+    due?.forEach((time, at) => this.#schedule(sleeps[at], time))
+    return due !== undefined
+  }
+
+  /** @param {Operation} operation @param {number} due */
+  #schedule(operation, due) {
+    const at = this.#timers.findLastIndex(it => it.due <= due) + 1
+    this.#timers.splice(at, 0, Object.assign(operation, { due }))
+  }
+
+  /** @param {Timer} timer */
+  #fire(timer) {
+    remove(this.#timers, timer)
+    if (timer.kind === "sleep") timer.settle({})
+    else this.#queue.push(timer)
+  }
+
+  /**
+   * Starts `next`, if there is one, unless the timer or one of the calls ends first.
+   * @param {Operation | undefined} next @param {Timer | undefined} timer
+   * @param {Operation[]} calls
+   */
+  #run(next, timer, calls) {
+    const isAlone = !timer && calls.length === 0 && next?.position === undefined &&
+      !this.#queue.some(it => it !== next && this.#isWanted(it))
+    if (next && (isAlone || next.kind === "finish")) return void this.#runAlone(remove(this.#queue, next))
+    const deadline = next?.kind === "step" ? this.#deadline(next) : undefined
+    const wait = { until: timer?.due, calls: calls.map(it => it.position), resume: next?.position, deadline }
+    const fields = `"wait":${JSON.stringify(wait)}`
+    const response = next ? next.ask(fields) : this.#send(fields)
+    if (response.now !== undefined) this.#clock = response.now
+    else if (response.call !== undefined) {
+      const call = remove(this.#calls, calls.filter(it => it.position === response.call)[0])
+      call.settle(response.failed ? call.ask() : response)
+    } else if (next) {
+      remove(this.#queue, next).position = response.pending ?? response.resume
+      if (response.pending !== undefined) this.#calls.push(next)
+      else if (response.resume !== undefined) this.#schedule(next, response.at)
+      else next.settle(response)
+    }
+  }
+
+  /** When a step's requests are abandoned. @param {Operation} step */
+  #deadline(step) {
+    // If a step is still wanted after its deadline, that timer did not decide the race.
+    if (step.deadline !== undefined && step.deadline <= this.#clock) return undefined
+    const sleeps = this.#timers.values().filter(it => it.kind === "sleep" && this.#isWanted(it))
+    return (step.deadline = deadlineOf(step.promise, sleeps)?.due)
+  }
+}
+
+/** @template T @param {T[]} list @param {T} operation */
+function remove(list, operation) {
+  list.splice(list.indexOf(operation), 1)
+  return operation
+}

@@ -1,0 +1,130 @@
+//! Concurrent operations in workflows, against a host with a virtual clock.
+
+use serde_json::{Value, json};
+
+use crate::{assert_error, workflow};
+
+/// Runs a workflow, and returns its steps with their times in seconds, followed by its reply. A
+/// step whose name starts with `flaky` fails until second 10, and is retried every 4 seconds.
+fn trace(body: &str) -> String {
+    let helpers = "const step = name => flow.step(name, () => name)
+        const after = (seconds, value) => flow.sleep(`${seconds}s`).then(() => value)";
+    let mut worker = workflow(&format!("{helpers};\n{body}"));
+    let seconds = |text: &Value| text.as_str().unwrap().trim_end_matches('s').parse::<u64>().unwrap();
+    let (mut report, mut now, mut events) = (worker.call("f", json!(0)), 0, Vec::new());
+    for _ in 0..200 {
+        let until = report["wait"]["until"].as_u64();
+        let response = if let Some(timers) = report["timers"].as_array() {
+            json!({"due": Vec::from_iter(timers.iter().map(|it| now + seconds(it)))})
+        } else if let Some(until) = until.filter(|it| *it <= now || report["step"].is_null()) {
+            now = now.max(until);
+            json!({"now": now})
+        } else if let Some(name) = report["step"].as_str() {
+            events.push(format!("{name}@{now}"));
+            match name.starts_with("flaky") && now < 10 {
+                true => json!({"resume": 1, "at": now + 4}),
+                false => json!({"done": true, "value": name}),
+            }
+        } else if report["sleep"].is_string() {
+            now += seconds(&report["sleep"]);
+            json!({})
+        } else {
+            assert!(report["error"].is_null(), "{body}: {report}");
+            events.push(format!("{}@{now}", report["reply"].to_string().replace('"', "")));
+            return events.join(" ");
+        };
+        report = worker.round_trip(response);
+    }
+    panic!("{body} does not end: {events:?}");
+}
+
+#[test]
+fn timers_and_retries_overlap() {
+    for (body, expected) in [
+        ("return Promise.all([after(3, 1), after(2, 2), step('a')])", "a@0 [1,2,a]@3"),
+        ("return (await Promise.allSettled([after(3), after(3)])).length", "2@3"),
+        (
+            "return Promise.all([step('flaky'), after(5).then(() => step('b'))])",
+            "flaky@0 flaky@4 b@5 flaky@8 flaky@12 [flaky,b]@12",
+        ),
+        ("flow.sleep('9s'); after(1).then(() => step('a')); return 0", "a@1 0@1"),
+    ] {
+        assert_eq!(trace(body), expected, "{body}");
+    }
+}
+
+#[test]
+fn the_losers_of_a_race_do_not_run() {
+    let pay = "const pay = async () => { await step('flaky'); return await step('charge') }";
+    let timed_out = "flaky@0 flaky@4 late@5";
+    for (body, expected) in [
+        ("const deadline = after(5, 'late'); return Promise.race([step('a'), deadline])", "a@0 a@0"),
+        ("return Promise.race([step('a'), step('b')])", "a@0 a@0"),
+        ("return Promise.any([step('flaky'), step('b'), step('c')])", "flaky@0 b@0 b@0"),
+        ("return Promise.any([after(1).then(() => { throw 1 }), after(2, 'b'), after(3)])", "b@2"),
+        ("return Promise.race([Promise.resolve('cached'), step('a')])", "cached@0"),
+        ("return Promise.race([pay(), after(5, 'late')])", timed_out),
+        ("return Promise.race([pay().finally(() => 0), after(5, 'late')])", timed_out),
+        ("const p = pay(); p.catch(() => 0); return Promise.race([p, after(5, 'late')])", timed_out),
+        ("return Promise.race([(async () => { await 0; return pay() })(), after(5, 'late')])", timed_out),
+        ("return Promise.race([(async () => { await 0; await pay() })(), after(5, 'late')])", timed_out),
+        ("return Promise.race([Promise.all([pay(), after(7)]), after(5, 'late')])", timed_out),
+        ("return new Promise(end => { pay().then(end); after(5, 'late').then(end) })", timed_out),
+        ("await Promise.race([step('a'), after(1).then(pay)]); return after(9, 'end')", "a@0 end@9"),
+        (
+            "const two = async () => { const a = step('a'), b = step('b'); await a; await b }
+            return Promise.race([step('first'), two()])",
+            "first@0 first@0",
+        ),
+    ] {
+        assert_eq!(trace(&format!("{pay}; {body}")), expected, "{body}");
+    }
+}
+
+#[test]
+fn a_race_stops_nothing_that_other_code_waits_for() {
+    let slow = "const slow = async name => { await after(3); return step(name) }";
+    for (body, expected) in [
+        ("return Promise.all([slow('a'), Promise.race([slow('b'), after(1, 'late')])])", "a@3 [a,late]@3"),
+        ("const a = slow('a'); slow('b'); return Promise.race([a, after(1, 'late')])", "b@3 late@3"),
+        (
+            "const a = slow('a'); await Promise.race([a, after(1)]); await step('warn'); return await a",
+            "warn@1 a@3 a@3",
+        ),
+        (
+            "const deadline = after(5, 'late')
+            await Promise.race([slow('a'), deadline])
+            return Promise.race([slow('b'), deadline])",
+            "a@3 late@5",
+        ),
+        (
+            "const within = async (work, seconds) => await Promise.race([work, after(seconds, 'late')])
+            return Promise.all([1, 4].map(it => within(slow(`s${it}`), it)))",
+            "s4@3 [late,s4]@3",
+        ),
+    ] {
+        assert_eq!(trace(&format!("{slow}; {body}")), expected, "{body}");
+    }
+}
+
+#[test]
+fn only_a_timer_that_races_against_a_step_is_its_deadline() {
+    let mut worker = workflow(
+        "await Promise.race([Promise.all([flow.sleep('1s'), flow.step('a', () => 1)]), flow.sleep('2s')])",
+    );
+    assert_eq!(worker.call("f", json!(0)), json!({"timers": ["1s", "2s"]}));
+    let report = worker.round_trip(json!({"due": [1, 2]}));
+    assert_eq!(report, json!({"step": "a", "wait": {"until": 1, "deadline": 2, "calls": []}}));
+}
+
+#[test]
+fn calls_start_together_and_a_failed_one_is_requested_again() {
+    let mut worker = workflow("await Promise.all([flow.call('x@a'), flow.call('x@b')])");
+    worker.call("f", json!(0));
+    assert_eq!(worker.round_trip(json!({"due": []}))["call"]["name"], "x@a");
+    assert_eq!(worker.round_trip(json!({"pending": 1}))["call"]["name"], "x@b");
+    assert_eq!(worker.round_trip(json!({"pending": 2})), json!({"wait": {"calls": [1, 2]}}));
+    let report = worker.round_trip(json!({"call": 2, "failed": true}));
+    assert_eq!(report, json!({"call": {"name": "x@b", "value": null}}));
+    assert_error(&worker.round_trip(json!({"error": "down", "status": 500})), "down");
+}

@@ -19,8 +19,9 @@
 //!
 //! | right | allows |
 //! | --- | --- |
-//! | `get T` | to read rows by key, now or in the past |
+//! | `get T` | to read rows by key, as they were at any time since the grant |
 //! | `read T` | the same, and also scans, history and watches |
+//! | `history T` | to use `get` or `read` on versions that were replaced before the grant |
 //! | `write T` | to create, put and delete rows |
 //! | `copy G` | to read the rows of the group `G`, as its other cells do |
 //! | `call A` | to call the handlers of the app `A`, and to send it events |
@@ -39,6 +40,7 @@
 
 mod bound;
 mod error;
+mod grant_times;
 mod parse;
 mod principal;
 mod refusal;
@@ -55,6 +57,7 @@ use std::num::NonZeroU32;
 
 pub use bound::{TableRef, UserNumber};
 pub use error::{AccessError, AccessFault, AccessProblem};
+pub use grant_times::GrantTimes;
 pub use principal::{Action, FIRST_ADMIN, Forbidden, Login, Principal};
 pub use refusal::{AccessRefusal, LoginError};
 pub use right::{CellPermission, Permission, RowPermission, RowScope};

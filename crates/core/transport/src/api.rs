@@ -4,6 +4,7 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::stream::BoxStream;
 use skein_model::{CellId, HostId, PeerKey, StoreId};
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -176,6 +177,12 @@ pub trait Handler: Send + Sync + 'static {
     /// again after losing all connections or being suspended.
     fn revocation_sources(&self) -> BoxFuture<'static, Vec<String>> {
         Box::pin(std::future::ready(Vec::new()))
+    }
+
+    /// The hosts that decide on revocations, so that every majority of them knows each one. While
+    /// their membership changes, there are several alternative sets. Empty if they are unknown.
+    fn revocation_voters(&self) -> Vec<BTreeSet<HostId>> {
+        Vec::new()
     }
 
     /// The version of this peer's newest catalog, for the other end's [`Handler::admit`]. If two

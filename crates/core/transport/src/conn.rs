@@ -48,9 +48,9 @@ pub(crate) struct Conn {
     pub(crate) failures: u32,
     pub(crate) limits: Limits,
     pub(crate) timeouts: Timeouts,
-    /// Whether frames carry checksums, which are unnecessary with TLS.
+    /// Whether frames carry checksums, as they do unless the peers have certificates.
     pub(crate) checksummed: bool,
-    /// The peer's certificates. Empty without TLS.
+    /// The peer's certificates, if it has any.
     chain: Vec<CertificateDer<'static>>,
     pub(crate) since: Instant,
     /// One permit for each outgoing call.

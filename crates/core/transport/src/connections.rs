@@ -1,6 +1,7 @@
 //! The connection pool: the connected peers, the known addresses, and the connections being opened.
 //! A single lock guards all this state, and is never held while the owner's code runs.
 
+use crate::anonymous_tls::AnonymousTls;
 use crate::api::{Handler, PeerInfo, Unreachable};
 use crate::conn::{Conn, End};
 use crate::dial::Dial;
@@ -29,6 +30,8 @@ pub(crate) struct Metrics {
 /// This process's connection pool, shared by all transport tasks.
 pub(crate) struct Connections {
     pub(crate) options: Options,
+    /// Encrypts the connections that the secret authenticates.
+    pub(crate) anonymous_tls: Option<AnonymousTls>,
     /// The address that this peer advertises to others.
     advertised: Mutex<SocketAddr>,
     pub(crate) metrics: Metrics,
@@ -151,8 +154,14 @@ impl Peer {
 }
 
 impl Connections {
-    pub(crate) fn new(options: Options, advertised: SocketAddr, handler: Arc<dyn Handler>) -> Connections {
+    pub(crate) fn new(
+        options: Options,
+        anonymous_tls: Option<AnonymousTls>,
+        advertised: SocketAddr,
+        handler: Arc<dyn Handler>,
+    ) -> Connections {
         Connections {
+            anonymous_tls,
             advertised: Mutex::new(advertised),
             metrics: Metrics {
                 bytes_in: metrics::counter!("skein_peer_received_bytes_total"),

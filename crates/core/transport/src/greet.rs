@@ -1,15 +1,16 @@
 //! The connection handshake. Both ends identify themselves and verify each other before exchanging
-//! anything else. If they use a shared secret without TLS, the handshake includes
-//! challenge-response authentication.
+//! anything else. If they use a shared secret instead of certificates, the handshake includes
+//! [challenge-response authentication](crate::challenges).
 //!
 //! The connector sends its hello first. The listener responds with its own hello or with a
 //! rejection. The connector confirms with its first bytes.
 //!
-//! Peers with a secret and without TLS first exchange challenges, and put a proof before each
+//! Peers with a secret first exchange challenges and start TLS, and then put a proof before each
 //! hello. The connector sends its proof first, so the listener reveals nothing to an
 //! unauthenticated client.
 
-use crate::api::{Identity, Mark, PeerInfo, Revocation};
+use crate::api::{Mark, PeerInfo, Revocation};
+use crate::challenges::{Challenges, draw_challenge};
 use crate::conn::{Conn, Origin};
 use crate::connections::Connections;
 use crate::hello::{BODY_BYTES_MAX, Greeting, GreetingError, HEAD_BYTES, Head, Hello, MAGIC, Route};
@@ -17,13 +18,13 @@ use crate::https::HANDSHAKE_BYTE;
 use crate::network::Io;
 use crate::refusal::{By, Reason};
 use crate::revocations::RevocationCheck;
-use crate::secret::{Nonce, Purpose, Secret, nonce};
+use crate::secret::{Purpose, Secret};
 use crate::tls::{Tls, any_host, key_in};
 use crate::wire::Frame;
 use bytes::{Bytes, BytesMut};
 use rustls::pki_types::CertificateDer;
 use rustls::{AlertDescription, CertificateError};
-use skein_model::HostId;
+use skein_model::{CellVersion, HostId};
 use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -46,7 +47,7 @@ pub(crate) struct Greeted {
     /// The remote process's incarnation, and the connection's sequence number.
     incarnation: u64,
     number: u64,
-    /// The other end's certificates. Empty without TLS.
+    /// The other end's certificates. Empty unless the peers have certificates.
     chain: Vec<CertificateDer<'static>>,
 }
 
@@ -160,10 +161,18 @@ pub(crate) async fn connect(
     route: Route,
 ) -> Result<Greeted, Refused> {
     let (mut io, chain) = connect_tls(board, io).await?;
-    let challenges = match secret(board) {
-        Some(secret) => Some(Challenges::of_connector(&mut io, secret).await?),
-        None => None,
-    };
+    let mut challenges = None;
+    if let Some(secret) = secret(board) {
+        let tls = board.anonymous_tls.as_ref();
+        let connector = draw_challenge(tls)?;
+        say(&mut io, &Greeting::Challenge(connector)).await?;
+        let nonces = match hear(&mut io, None).await? {
+            Greeting::Challenge(listener) => [connector, listener],
+            other => return Err(unexpected(other)),
+        };
+        let (secured, exchanged) = Challenges::secure(io, Purpose::Connector, nonces, secret, tls).await?;
+        (io, challenges) = (secured, Some(exchanged));
+    }
     let ours = Hello { route, ..hello(board, number, expected, None) };
     say_hello(&mut io, challenges.as_ref(), Purpose::Connector, ours).await?;
     let theirs = hear_hello(board, &mut io, challenges.as_ref(), Purpose::Listener).await?;
@@ -253,8 +262,12 @@ pub(crate) async fn listen(board: &Connections, io: Box<dyn Io>) -> Result<Optio
             return Ok(None);
         }
         (Greeting::Challenge(connector), Some(secret)) => {
-            let challenges = Challenges { secret, connector, listener: nonce()? };
-            say(&mut io, &Greeting::Challenge(challenges.listener)).await?;
+            let tls = board.anonymous_tls.as_ref();
+            let listener = draw_challenge(tls)?;
+            say(&mut io, &Greeting::Challenge(listener)).await?;
+            let (secured, challenges) =
+                Challenges::secure(io, Purpose::Listener, [connector, listener], secret, tls).await?;
+            io = secured;
             let theirs = hear_hello(board, &mut io, Some(&challenges), Purpose::Connector).await?;
             (Some(challenges), theirs)
         }
@@ -326,34 +339,9 @@ fn unexpected(greeting: Greeting) -> Refused {
     }
 }
 
-/// The secret that both ends must prove they know. With TLS, certificates are used instead.
+/// The secret that both ends must prove they know. Certificates take precedence.
 fn secret(board: &Connections) -> Option<&Secret> {
     board.options.secret.as_ref().filter(|_| board.options.tls.is_none())
-}
-
-/// The nonces from both ends, which prevent a proof from being replayed on another connection.
-struct Challenges<'a> {
-    secret: &'a Secret,
-    connector: Nonce,
-    listener: Nonce,
-}
-
-impl<'a> Challenges<'a> {
-    async fn of_connector(io: &mut Box<dyn Io>, secret: &'a Secret) -> Result<Challenges<'a>, Refused> {
-        let connector = nonce()?;
-        say(io, &Greeting::Challenge(connector)).await?;
-        match hear(io, None).await? {
-            Greeting::Challenge(listener) => Ok(Challenges { secret, connector, listener }),
-            other => Err(unexpected(other)),
-        }
-    }
-
-    /// The bytes that a hello's proof authenticates.
-    fn covered(&self, hello: &Hello) -> Vec<u8> {
-        let Identity { cell, host, store } = hello.identity;
-        let numbers = [cell.0, host.0, store.0, hello.incarnation, hello.expected.map_or(0, |host| host.0)];
-        [&self.connector[..], &self.listener, numbers.map(u64::to_le_bytes).as_flattened()].concat()
-    }
 }
 
 async fn say_hello(
@@ -363,7 +351,7 @@ async fn say_hello(
     hello: Hello,
 ) -> io::Result<()> {
     if let Some(challenges) = challenges {
-        say(io, &Greeting::Proof(challenges.secret.prove(us, &[&challenges.covered(&hello)]))).await?;
+        say(io, &Greeting::Proof(challenges.prove(us, &hello))).await?;
     }
     // Fill at least one packet, as IS-IS does with its hellos. A link that drops full-sized packets
     // (an MTU black hole) then fails the handshake and is bypassed, instead of stalling later.
@@ -385,12 +373,17 @@ async fn hear_hello(
             other => return Err(unexpected(other)),
         },
     };
-    let hello = match hear(io, None).await? {
+    let mut hello = match hear(io, None).await? {
         Greeting::Hello(hello) => hello,
         other => return Err(unexpected(other)),
     };
-    if proof.is_some_and(|(it, proof)| !it.secret.confirms(them, &[&it.covered(&hello)], &proof)) {
+    if proof.is_some_and(|(it, proof)| !it.confirms(them, &hello, &proof)) {
         return Err(refuse_for_secret(board, io, "the peers have different secrets").await);
+    }
+    if challenges.is_some_and(|it| !it.is_encrypted()) {
+        // Only release 0.9 talks in clear text, whatever its unprotected hello says. The owner
+        // rejects that release once the cell has been upgraded.
+        hello.version_max = CellVersion::FIRST.0;
     }
     Ok(hello)
 }
@@ -488,12 +481,10 @@ async fn admit(
     certificate: Option<&CertificateDer<'static>>,
 ) -> Result<PeerInfo, Refused> {
     let peer = check(board, theirs, expected, certificate)?;
-    // A peer without connections may have missed a revocation.
-    if board.options.tls.is_some() && board.state().peers.is_empty() {
-        board.fetch_revocations().await;
-    }
-    let source = RevocationCheck::new(board, &peer).revoked_by().await;
-    let Some(source) = source else { return Ok(peer) };
+    let informed = board.require_revocations(&peer).await;
+    let Some(source) = RevocationCheck::new(board, &peer).revoked_by().await else {
+        return informed.map(|()| peer).map_err(|text| Refused::us(Reason::Revocations, text));
+    };
     let text = format!(
         "host {source} reports that host {} or its certificate was revoked; check `skein audit`, and if \
          the report is false, block the reporting host and restart the peer that received the report",

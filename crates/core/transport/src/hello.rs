@@ -390,7 +390,7 @@ pub fn fuzz(data: &[u8]) {
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use super::*;
     use proptest::prelude::*;
     use skein_testkit::golden;
@@ -400,7 +400,7 @@ mod tests {
         Greeting::decode(Head::decode(head)?, body)
     }
 
-    fn hello() -> Hello {
+    pub(crate) fn hello() -> Hello {
         Hello {
             version_min: 1,
             version_max: 3,

@@ -48,6 +48,11 @@ pub struct ClientCertificate {
 }
 
 impl ClientCertificate {
+    /// Whether the certificate's validity period has ended.
+    pub fn has_expired(&self, now: SystemTime) -> bool {
+        self.ends < now
+    }
+
     /// How long the certificate has been invalid, because it expired or the server's client CA was
     /// replaced. `None` while it is valid.
     pub fn invalid_for(&self, now: SystemTime) -> Option<Duration> {

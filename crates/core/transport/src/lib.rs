@@ -4,18 +4,20 @@
 //! [`Transport`] is the interface for the owner, and calls the owner's [`Handler`]. A simulator
 //! also provides a [`Network`].
 //!
-//! In reading order: `hello` and `greet` (handshake), `wire` (frames), `send_queues` (outgoing data
-//! and running calls), `conn` (the task of a connection), `arrivals` and `serve` (incoming frames
-//! and requests), `call` (outgoing requests), `connections` (the connected peers), `dial` and
-//! `accept` (opening and accepting connections), `relay` (connections through a third peer).
-//! [`lan`] and `srv` find the addresses of peers.
+//! In reading order: `hello`, `greet` and `challenges` (handshake), `wire` (frames), `send_queues`
+//! (outgoing data and running calls), `conn` (the task of a connection), `arrivals` and `serve`
+//! (incoming frames and requests), `call` (outgoing requests), `connections` (the connected peers),
+//! `dial` and `accept` (opening and accepting connections), `relay` (connections through a third
+//! peer). [`lan`] and `srv` find the addresses of peers.
 #![forbid(unsafe_code)]
 
 mod accept;
+mod anonymous_tls;
 mod api;
 mod arrivals;
 mod call;
 pub mod cert;
+mod challenges;
 mod conn;
 mod connections;
 mod dial;

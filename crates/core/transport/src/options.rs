@@ -28,11 +28,13 @@ pub struct Options {
     pub advertised: Option<SocketAddr>,
     /// Opens and accepts the connections.
     pub network: Arc<dyn Network>,
-    /// If set, every connection uses mutual TLS; otherwise none does.
+    /// If set, every connection uses mutual TLS.
     pub tls: Option<Tls>,
-    /// If set, both ends of a connection must prove that they know this secret. Ignored if `tls` is
-    /// set.
+    /// If set, both ends of a connection must prove that they know this secret, and the connection
+    /// is encrypted. Ignored if `tls` is set.
     pub secret: Option<Secret>,
+    /// Whether to admit peers even if too few others provide their revocation lists.
+    pub trusts_unchecked_peers: bool,
     /// The build identifier shown in other peers' logs and status pages. At most
     /// [`BUILD_BYTES_MAX`](crate::hello::BUILD_BYTES_MAX) bytes.
     pub build: Arc<str>,
@@ -58,6 +60,7 @@ impl Options {
             network: Arc::new(Tcp),
             tls: None,
             secret: None,
+            trusts_unchecked_peers: false,
             build: env!("CARGO_PKG_VERSION").into(),
             versions: VERSION_MIN..=VERSION_MAX,
             seed,

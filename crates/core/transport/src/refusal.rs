@@ -71,6 +71,8 @@ reasons! {
     Closing = 13, "closing";
     /// The ends have different secrets, or only one has a secret.
     Secret = 14, "secret";
+    /// Too few peers have provided their revocation lists to decide whether to trust the peer.
+    Revocations = 15, "revocations";
 }
 
 /// Which end rejected the connection.

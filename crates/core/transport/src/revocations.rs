@@ -6,16 +6,21 @@
 //! after the process was suspended, before it processes any data on its existing connections.
 //!
 //! A host is rejected if it appears in any list, so a compromised host cannot gain access by
-//! omitting itself from its own list. Unreachable peers are skipped, because a cell must be able to
-//! start while some of its peers are down.
+//! omitting itself from its own list. A peer admits nobody until it has heard from a majority of
+//! the hosts that decide on revocations. That quorum includes the peer itself and the host to be
+//! admitted, so a cell starts whenever a majority of its catalog runs. A new peer does not know the
+//! voters yet, and waits for a list from one of its seeds.
 
-use crate::api::{PeerInfo, Revocation};
+use crate::api::{Handler, PeerInfo, Revocation};
 use crate::connections::Connections;
+use crate::refusal::Reason;
 use crate::{addresses_of, greet};
 use futures_util::future::join_all;
-use skein_model::HostId;
-use std::collections::BTreeMap;
+use skein_model::{HostId, locked};
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::sync::{Mutex, watch};
 use tokio::time::{Instant, sleep, timeout_at};
@@ -28,11 +33,36 @@ const PAUSE: Duration = Duration::from_secs(2);
 /// A revocation list, with the peer that sent it.
 type List = (PeerInfo, Vec<Revocation>);
 
+/// The result of one round of requests.
+#[derive(Clone)]
+struct Round {
+    ended: Instant,
+    /// The hosts that provided a list.
+    responders: BTreeSet<HostId>,
+    /// Whether any source may be another peer.
+    has_sources: bool,
+}
+
+impl Round {
+    /// Whether every revocation is known to the responders or to the `present` hosts.
+    fn suffices(&self, voters: &[BTreeSet<HostId>], present: &[HostId]) -> bool {
+        if voters.is_empty() {
+            return !self.has_sources || !self.responders.is_empty();
+        }
+        let is_heard = |host: &&HostId| self.responders.contains(*host) || present.contains(*host);
+        voters.iter().any(|hosts| hosts.len() < 2 * hosts.iter().filter(is_heard).count())
+    }
+}
+
 /// The revocation lists that other peers have sent since this process started.
 pub(crate) struct RevocationLists {
     by_source: watch::Sender<BTreeMap<HostId, List>>,
-    /// When the last round of requests ended. Locked while a round is in progress.
-    fetched: Mutex<Option<Instant>>,
+    /// The last round of requests. Locked while a round is in progress.
+    last_round: Mutex<Option<Round>>,
+    /// The addresses that voters have advertised, in case the known sources are outdated.
+    voter_addrs: std::sync::Mutex<BTreeMap<HostId, SocketAddr>>,
+    /// Whether too few peers provided their lists after a pause.
+    is_outdated: AtomicBool,
     /// When [`watch_for_pauses`] last ran. After a pause, that task fetches the lists before
     /// updating this value.
     awake: watch::Sender<Instant>,
@@ -40,18 +70,34 @@ pub(crate) struct RevocationLists {
 
 impl Default for RevocationLists {
     fn default() -> RevocationLists {
-        let awake = watch::Sender::new(Instant::now());
-        RevocationLists { by_source: watch::Sender::default(), fetched: Mutex::default(), awake }
+        RevocationLists {
+            by_source: watch::Sender::default(),
+            last_round: Mutex::default(),
+            voter_addrs: std::sync::Mutex::default(),
+            is_outdated: AtomicBool::new(false),
+            awake: watch::Sender::new(Instant::now()),
+        }
     }
 }
 
-/// Fetches the lists each time the process resumes after being suspended. Runs until the transport
-/// stops.
+impl RevocationLists {
+    /// If the process was suspended, waits until the lists have been requested again.
+    async fn await_resumption(&self) {
+        if PAUSE < self.awake.borrow().elapsed() {
+            let _ = self.awake.subscribe().wait_for(|awake| awake.elapsed() <= PAUSE).await;
+        }
+    }
+}
+
+/// Fetches the lists each time the process resumes after being suspended, and closes all
+/// connections if too few peers provide one. Runs until the transport stops.
 pub(crate) async fn watch_for_pauses(board: Arc<Connections>) {
     while !*board.stopped.borrow() {
         sleep(PAUSE / 4).await;
-        if PAUSE < board.revocations.awake.borrow().elapsed() {
-            board.fetch_revocations().await;
+        let was_paused = PAUSE < board.revocations.awake.borrow().elapsed();
+        if was_paused && !board.learn_revocations(None).await {
+            board.revocations.is_outdated.store(true, Ordering::Relaxed);
+            board.conns().iter().for_each(|conn| conn.kill());
         }
         board.revocations.awake.send_replace(Instant::now());
     }
@@ -78,10 +124,7 @@ impl<'a> RevocationCheck<'a> {
         let (board, peer) = (self.board, self.peer);
         // If TLS is disabled, skip the check, because a revoked host could simply claim another ID.
         board.options.tls.as_ref()?;
-        let awake = &board.revocations.awake;
-        if PAUSE < awake.borrow().elapsed() {
-            let _ = awake.subscribe().wait_for(|awake| awake.elapsed() <= PAUSE).await;
-        }
+        board.revocations.await_resumption().await;
         if self.is_unlisted && !self.lists.has_changed().unwrap_or(true) {
             return None;
         }
@@ -104,29 +147,79 @@ impl<'a> RevocationCheck<'a> {
 }
 
 impl Connections {
+    /// Fetches the lists before `peer` is admitted, if this peer may have missed a revocation. The
+    /// error explains why the admission must wait.
+    pub(crate) async fn require_revocations(&self, peer: &PeerInfo) -> Result<(), String> {
+        if self.options.tls.is_none() {
+            return Ok(());
+        }
+        let lists = &self.revocations;
+        lists.await_resumption().await;
+        let is_connected = !self.state().peers.is_empty();
+        if is_connected && !lists.is_outdated.load(Ordering::Relaxed) {
+            return Ok(());
+        }
+        if self.learn_revocations(Some(peer)).await {
+            lists.is_outdated.store(false, Ordering::Relaxed);
+            return Ok(());
+        }
+        Err(format!(
+            "host {} cannot check whether host {} was revoked, because it reaches neither a majority of the \
+             catalog's hosts nor, if it is new, a host in its --hail; start those hosts or, if they are \
+             lost, restart it with --trust-unchecked-peers",
+            self.options.identity.host, peer.identity.host
+        ))
+    }
+
+    /// Fetches the lists, and returns whether enough peers have provided one. `applicant` is the
+    /// peer that is waiting for admission.
+    async fn learn_revocations(&self, applicant: Option<&PeerInfo>) -> bool {
+        let Some(handler) = self.handler() else { return false };
+        let voters = handler.revocation_voters();
+        let mut present = vec![self.options.identity.host];
+        if let Some(peer) =
+            applicant.filter(|it| voters.iter().any(|hosts| hosts.contains(&it.identity.host)))
+        {
+            present.push(peer.identity.host);
+            locked(&self.revocations.voter_addrs).insert(peer.identity.host, peer.addr);
+        }
+        let round = self.fetch_revocations(&*handler).await;
+        round.suffices(&voters, &present) || self.options.trusts_unchecked_peers
+    }
+
     /// Fetches the lists from all sources. Concurrent calls share one round of requests.
-    pub(crate) async fn fetch_revocations(&self) {
+    async fn fetch_revocations(&self, handler: &dyn Handler) -> Round {
         let called = Instant::now();
-        let mut fetched = self.revocations.fetched.lock().await;
-        let Some(handler) = self.handler().filter(|_| fetched.is_none_or(|it| it < called)) else { return };
-        let sources = handler.revocation_sources().await;
+        let mut last_round = self.revocations.last_round.lock().await;
+        if let Some(round) = last_round.as_ref().filter(|round| called <= round.ended) {
+            return round.clone();
+        }
+        let mut sources = BTreeSet::from_iter(handler.revocation_sources().await);
+        sources.extend(locked(&self.revocations.voter_addrs).values().map(SocketAddr::to_string));
         // Use less than half of the handshake timeout, because both ends may fetch the lists during
         // the same handshake.
         let deadline = Instant::now() + self.options.timeouts.handshake * 2 / 5;
         let fetches: Vec<_> = sources.iter().map(|name| self.fetch_lists(name, deadline)).collect();
-        let lists = join_all(fetches).await.into_iter().flatten().map(|list| (list.0.identity.host, list));
+        let results: Vec<_> = join_all(fetches).await.into_iter().flatten().collect();
+        let has_sources = results.iter().any(|result| !matches!(result, Err(Reason::Oneself)));
+        let lists: BTreeMap<_, _> =
+            results.into_iter().flatten().map(|list| (list.0.identity.host, list)).collect();
+        let responders = lists.keys().copied().collect();
         self.revocations.by_source.send_modify(|known| known.extend(lists));
         // Cap the timestamp at the deadline, so that the lists do not count as fresh if the process
         // was suspended during the requests.
-        *fetched = Some(Instant::now().min(deadline));
+        last_round.insert(Round { ended: Instant::now().min(deadline), responders, has_sources }).clone()
     }
 
-    async fn fetch_lists(&self, name: &str, deadline: Instant) -> Vec<List> {
-        let Ok(Ok(addrs)) = timeout_at(deadline, addresses_of(name)).await else { return Vec::new() };
-        let fetch = |addr| async move {
-            greet::list_revocations(self, self.options.network.connect(addr).await?).await
+    async fn fetch_lists(&self, name: &str, deadline: Instant) -> Vec<Result<List, Reason>> {
+        let Ok(Ok(addrs)) = timeout_at(deadline, addresses_of(name)).await else {
+            return vec![Err(Reason::Other)];
         };
-        let fetches = addrs.into_iter().take(ADDRS_MAX).map(|addr| timeout_at(deadline, fetch(addr)));
-        join_all(fetches).await.into_iter().flatten().flatten().collect()
+        let fetch = |addr| async move {
+            let list =
+                async { greet::list_revocations(self, self.options.network.connect(addr).await?).await };
+            timeout_at(deadline, list).await.map_err(|_| Reason::Slow)?.map_err(|refused| refused.reason)
+        };
+        join_all(addrs.into_iter().take(ADDRS_MAX).map(fetch)).await
     }
 }

@@ -10,8 +10,8 @@ pub type Nonce = [u8; 16];
 /// An HMAC-SHA256 tag computed with the secret.
 pub type Proof = [u8; 32];
 
-/// The minimum secret length, in bytes. HMAC tags are sent in cleartext, so an eavesdropper could
-/// brute-force a short secret.
+/// The minimum secret length, in bytes. A connecting peer sends its HMAC tag to any listener, which
+/// could brute-force a short secret.
 const BYTES_MIN: usize = 16;
 
 /// A secret that all peers of a cell share. It never leaves the process.

@@ -1,6 +1,7 @@
 //! The public interface: one [`Transport`] per process.
 
 use crate::accept;
+use crate::anonymous_tls::AnonymousTls;
 use crate::api::{CallError, Chunks, Handler, PeerInfo, SendError};
 use crate::call;
 use crate::connections::Connections;
@@ -9,7 +10,7 @@ use crate::refusal::DuplicateHost;
 use crate::tls::TlsError;
 use bytes::Bytes;
 use futures_util::FutureExt;
-use skein_model::{HostId, PeerKey};
+use skein_model::{CellVersion, HostId, PeerKey};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -69,6 +70,8 @@ impl Transport {
         if let Some(tls) = &options.tls {
             tls.check_own(options.identity.host)?;
         }
+        let offers_tls = options.secret.is_some() && CellVersion::V0_10.0 <= *options.versions.end();
+        let anonymous_tls = offers_tls.then(AnonymousTls::generate).transpose()?;
         let failed = |source| StartError::Listen { addr: options.listen, source };
         let listener = options.network.listen(options.listen).await.map_err(failed)?;
         let local = listener.local_addr().map_err(failed)?;
@@ -77,7 +80,7 @@ impl Transport {
             Some(advertised) => advertised,
             None => local,
         };
-        let board = Arc::new(Connections::new(options, advertised, handler));
+        let board = Arc::new(Connections::new(options, anonymous_tls, advertised, handler));
         let (ended, listening) = watch::channel(());
         tokio::spawn(accept::listen(board.clone(), ended, listener).boxed());
         tokio::spawn(accept::announce(board.clone()).boxed());

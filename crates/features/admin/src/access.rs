@@ -35,10 +35,8 @@ pub(crate) async fn put(view: &View<'_>, headers: &RequestHeaders<'_>, body: &mu
     let if_version = version_wanted(headers, "the access list", view.catalog().access.list_version())?;
     let limit = BodyLimit { what: "An access list", bytes_max: ACCESS_BYTES_MAX };
     let body = read_body(view.config(), body, limit, headers.expects_continue).await?;
-    let text = String::from_utf8(body.to_vec()).map_err(|why| {
-        let valid = why.utf8_error().valid_up_to();
-        let detail = format!("The access list contains invalid UTF-8 at byte {valid}. Nothing changed.");
-        Problem::new(Kind::InvalidAccess, detail)
+    let text = skein_files::read_text_from(&body[..], u64::MAX).map_err(|why| {
+        Problem::new(Kind::InvalidAccess, format!("The access list is not text: {why}. Nothing changed."))
     })?;
     Ok(told(&change_access(view, AccessChange::PutList { text, if_version }).await?))
 }

@@ -9,8 +9,6 @@ use crate::{local_key, output};
 use http::Method;
 use skein_api::access::{NewTokenBody, TokenBody, UserBody};
 use skein_model::access::{AccessFault, AccessList, with_user};
-use std::io::Read as _;
-use std::path::Path;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 const LIST: &str = "/admin/access";
@@ -91,7 +89,7 @@ pub async fn run(args: UserArgs) -> Result<Exit, CliError> {
             Ok(Exit::Done)
         }
         UserVerb::Rules { file: Some(file) } => {
-            let text = read(&file).map_err(|error| {
+            let text = skein_files::read_text(&file).map_err(|error| {
                 let why = format!("cannot read {}", file.display());
                 CliError::new(Exit::Config, &session.what).because(why).because_of(&error)
             })?;
@@ -213,15 +211,6 @@ fn after(span: Span) -> u64 {
     u64::try_from((now + span.0).as_micros()).unwrap_or(u64::MAX)
 }
 
-fn read(file: &Path) -> std::io::Result<Vec<u8>> {
-    let mut text = Vec::new();
-    match file == Path::new("-") {
-        true => std::io::stdin().read_to_end(&mut text)?,
-        false => std::fs::File::open(file)?.read_to_end(&mut text)?,
-    };
-    Ok(text)
-}
-
 /// Describes the peers on which a change has taken effect.
 fn in_force(answer: &HttpResponse) -> String {
     #[derive(serde::Deserialize)]
@@ -230,12 +219,13 @@ fn in_force(answer: &HttpResponse) -> String {
         waits_for: Vec<String>,
     }
     match serde_json::from_slice::<Changed>(&answer.body) {
-        Ok(Changed { waits_for }) if !waits_for.is_empty() => format!(
+        Ok(Changed { waits_for }) if waits_for.is_empty() => "in effect on all peers".to_owned(),
+        Ok(Changed { waits_for }) => format!(
             "in effect, except on peers that are currently unreachable: {}; they will apply the change \
-             when they reconnect",
+             when they reconnect, and accept no token for longer than 20 s until then",
             waits_for.join(", ")
         ),
-        _ => "in effect on all peers".to_owned(),
+        Err(_) => "changed, but the server did not say on which peers".to_owned(),
     }
 }
 

@@ -265,9 +265,11 @@ async fn answer<'a>(
         }
         // Authenticate only for the landing page, which is the only page that shows extra detail to
         // an authenticated user.
-        let user = (port == Port::Data && path == "/")
-            .then(|| authenticate(state, conn, &headers, &mut seen.memory));
-        let user = user.and_then(Result::ok).unwrap_or_else(Principal::without_rights);
+        let user = match port == Port::Data && path == "/" {
+            true => authenticate(state, conn, &headers, &mut seen.memory).await.ok(),
+            false => None,
+        };
+        let user = user.unwrap_or_else(Principal::without_rights);
         let view = state.view(&user, &Needs::NoUser, memory_of(state, conn, &mut seen.memory));
         let pages = state.extensions.pages.filter(|_| matches!(verb, Verb::Get | Verb::Head));
         let page = pages.and_then(|page| page(&view, port, path, &parts.headers));
@@ -282,7 +284,7 @@ async fn answer<'a>(
         return Ok(options(&found));
     }
     let needs = if verb == Verb::Options { &Needs::NoUser } else { &route.needs };
-    let user = match authenticate(state, conn, &headers, &mut seen.memory) {
+    let user = match authenticate(state, conn, &headers, &mut seen.memory).await {
         // These routes do not require authentication, but show more detail to an authenticated
         // user.
         Err(_) if *needs == Needs::NoUser => Principal::without_rights(),
@@ -343,13 +345,23 @@ async fn answer<'a>(
 
 /// Authenticates a request, charges the connection to the user, and sets `memory` to the user's
 /// budget.
-fn authenticate(
+async fn authenticate(
     state: &State,
     conn: &Arc<Connection>,
     headers: &RequestHeaders<'_>,
     memory: &mut Option<MemoryBudget>,
 ) -> HttpResult<Principal> {
-    let user = state.user(conn, headers)?;
+    let user = match state.user(conn, headers) {
+        // A peer that has been idle must first confirm its access list.
+        Err(problem) if problem.kind == Kind::AccessChanged => {
+            if Box::pin(state.lease.renewed()).await {
+                state.user(conn, headers)
+            } else {
+                Err(problem)
+            }
+        }
+        user => user,
+    }?;
     *memory = Some(conn.charge(Requester::of(&user)));
     state.check_rate(&user)?;
     Ok(user)

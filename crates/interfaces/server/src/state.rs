@@ -1,5 +1,7 @@
 //! Server state shared by all requests, and the per-request [`View`] of that state.
 
+pub(crate) mod access_lease;
+pub(crate) mod admission;
 pub(crate) mod extensions;
 pub(crate) mod listeners;
 pub(crate) mod log_limits;
@@ -16,6 +18,8 @@ use crate::config::{Access, ServerConfig};
 use crate::connection::limits::Connections;
 use crate::http::route::{Needs, Port};
 use ::metrics::{Gauge, gauge};
+use access_lease::AccessLease;
+use admission::WorkQueues;
 use extensions::Extensions;
 use log_limits::{LogLimit, ProblemLogLimits};
 use logins::Issuers;
@@ -43,7 +47,9 @@ pub struct State {
     /// The principal for requests authenticated with the local key.
     local: Principal,
     rates: RateLimits,
+    work_queues: WorkQueues,
     issuers: Issuers,
+    pub(crate) lease: AccessLease,
     pub(crate) config: ServerConfig,
     pub(crate) connections: Arc<Connections>,
     pub(crate) metrics: MetricsHandle,
@@ -84,12 +90,16 @@ impl State {
         gauge!("skein_build_info", "version" => cell.monitor().build().to_owned()).set(1.0);
         let issuers = Issuers::default();
         cell.start_job(issuers.clone());
+        let lease = AccessLease::new(cell.host(), cell.catalog().state());
+        cell.start_job(lease.clone());
         State {
             catalog: cell.catalog().state(),
             anybody: Principal::open(0),
             local: Principal::local_key(),
             rates: RateLimits::default(),
+            work_queues: WorkQueues::new(&config),
             issuers,
+            lease,
             cell,
             connections: Arc::new(Connections::new(&config)),
             config,

@@ -2,11 +2,13 @@
 //! slice, and merges their chunks by key.
 
 pub(crate) mod cohort_rows;
+pub(crate) mod grant_filter;
 pub(crate) mod merge;
 pub(crate) mod meter;
 
 use crate::cell::Cell;
 use crate::cell::scans::cohort_rows::CohortRows;
+use crate::cell::scans::grant_filter::GrantFilter;
 use crate::cell::scans::merge::{Merge, RowSource};
 use crate::cell::scans::meter::MemoryMeter;
 use crate::peer::follower_reads::FollowerReadDemand;
@@ -17,13 +19,38 @@ use crate::rules::wire::{RowRequest, RowResponse};
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, try_join_all};
 use skein_cohort::{CutError, RequestError, ScanOptions, find_cut};
-use skein_model::{Order, Pick, Slice, TableId, TxClock, row_hash};
+use skein_model::{Order, Pick, Slice, TableId, TxClock, Window, row_hash};
 use skein_storage::rows::{ChunkBudget, ScanPosition, ScanRow, ScanSpec};
 use std::collections::BTreeSet;
 use std::time::Duration;
 use tokio::time::Instant;
 
 impl Cell {
+    /// Starts a scan that omits the versions that were no longer current at `floor`. The request's
+    /// upper bound must not precede `floor`. With `age`, it is like [`Cell::scan_recent`].
+    pub async fn scan_as_granted(
+        &self,
+        mut request: ScanRequest,
+        floor: TxClock,
+        age: Option<Duration>,
+        deadline: Instant,
+    ) -> Result<Scan, RequestError> {
+        assert!(request.window.until.is_none_or(|until| floor <= until), "the caller checks the upper bound");
+        let reaches_back = request.window.pick != Pick::Latest && request.window.since < floor;
+        let start = ScanPosition { key: request.key.clone(), time: request.time };
+        let filter = (reaches_back || request.time < floor).then(|| GrantFilter::new(floor, Some(start)));
+        request.time = request.time.max(floor);
+        let recent = match age {
+            Some(age) => Some(self.scan_recent(request.clone(), age, deadline).await?),
+            None => None,
+        };
+        let scan = match recent.filter(|scan| floor <= scan.until()) {
+            Some(scan) => scan,
+            None => self.scan(request, deadline).await?,
+        };
+        Ok(Scan { filter, ..scan })
+    }
+
     /// Starts a scan with bounded staleness: the result reflects every write acknowledged at least
     /// `age` ago. If this peer's replicas are not fresh enough, scans the current state. An upper
     /// bound in the request takes precedence.
@@ -143,7 +170,11 @@ impl Cell {
             };
             let scan = cohort.scan(options, deadline).await.map_err(or_moved)?;
             let until = scan.until();
-            return Ok(Scan { rows: ScanRows::Here(scan, cohort.clone()), rest: rest(places, until) });
+            return Ok(Scan {
+                rows: ScanRows::Here(scan, cohort.clone()),
+                rest: rest(places, until),
+                filter: None,
+            });
         }
         // If the timestamp is already closed on the local replica, the leader need not be asked to
         // prevent earlier writes.
@@ -162,7 +193,7 @@ impl Cell {
             }
         };
         let rest = rest(places, until);
-        Ok(Scan { rows: ScanRows::Merged(rest.from(&rest.start, &closed)), rest })
+        Ok(Scan { rows: ScanRows::Merged(rest.from(&rest.start, &closed)), rest, filter: None })
     }
 
     /// A timestamp at which several rows can be read consistently. It covers every write
@@ -257,6 +288,7 @@ fn no_cut(error: CutError<RequestError>) -> RequestError {
 pub struct Scan {
     rows: ScanRows,
     rest: Box<Rest>,
+    filter: Option<GrantFilter>,
 }
 
 enum ScanRows {
@@ -295,6 +327,11 @@ impl Scan {
         self.rest.spec.window.until
     }
 
+    /// The versions that the scan selects.
+    pub fn window(&self) -> Window {
+        self.rest.spec.window
+    }
+
     /// The first key that may still have versions to return, or `None` if the scan is complete.
     /// Valid only for ascending scans.
     pub fn position(&self) -> Option<Bytes> {
@@ -315,10 +352,17 @@ impl Scan {
         }
     }
 
-    /// Counts the versions in the whole scan. The leaders do the counting, so no rows are
-    /// transferred.
-    pub async fn count(self) -> Result<u64, RequestError> {
-        cohort_rows::count(&self.rest.router, self.rest.spec, self.rest.start).await
+    /// Counts the versions in the whole scan. Unless some are hidden from the reader, the leaders
+    /// do the counting, so no rows are transferred.
+    pub async fn count(mut self) -> Result<u64, RequestError> {
+        if self.filter.is_none() {
+            return cohort_rows::count(&self.rest.router, self.rest.spec, self.rest.start).await;
+        }
+        let mut count = 0;
+        while let rows @ 1.. = self.next(1000, 64 << 10).await?.len() {
+            count += rows as u64;
+        }
+        Ok(count)
     }
 
     /// The meter that accounts for the scan's large values. If the meter has a permit and the
@@ -340,6 +384,23 @@ impl Scan {
     /// Returns the next row versions, limited to `rows_max` versions and about `bytes_max` bytes of
     /// values. An empty result means that the scan is complete.
     pub fn next(
+        &mut self,
+        rows_max: usize,
+        bytes_max: usize,
+    ) -> BoxFuture<'_, Result<Vec<ScanRow>, RequestError>> {
+        Box::pin(async move {
+            loop {
+                let mut rows = self.next_rows(rows_max, bytes_max).await?;
+                let Some(filter) = self.filter.as_mut().filter(|_| !rows.is_empty()) else { return Ok(rows) };
+                rows.retain(|row| filter.shows(row));
+                if !rows.is_empty() {
+                    return Ok(rows);
+                }
+            }
+        })
+    }
+
+    fn next_rows_boxed(
         &mut self,
         rows_max: usize,
         bytes_max: usize,
@@ -375,7 +436,7 @@ impl Scan {
                             || rest.places.iter().any(|at| rest.router.place_again(at).is_err()) =>
                     {
                         self.rows = from_leaders();
-                        self.next(rows_max, bytes_max).await
+                        self.next_rows_boxed(rows_max, bytes_max).await
                     }
                     Err(error) => Err(error),
                 }

@@ -14,7 +14,8 @@
 //! timestamps.
 //!
 //! **Memory.** Nothing more is fetched while the client is not reading. The watch buffers one chunk
-//! per cohort, totalling [`HELD_BYTES`], plus the rows in `catch_up` during a pass.
+//! per cohort, totalling [`HELD_BYTES`], plus the rows in `catch_up` during a pass. Larger values
+//! are charged to the watch's meter, or are read only when they are next.
 
 use crate::cell::Cell;
 use crate::cell::scans::cohort_rows::CohortRows;
@@ -101,6 +102,8 @@ pub(crate) struct WatchSource {
     /// The cohorts, each with its watched rows.
     at: Vec<Place>,
     watched: Watched,
+    /// A watch from timestamp zero omits the versions that were no longer current at this time.
+    floor: TxClock,
     meter: MemoryMeter,
 }
 
@@ -184,6 +187,7 @@ impl WatchSource {
             router: self.router.clone(),
             read_demand: self.read_demand.clone(),
             watched: self.watched.clone(),
+            meter: self.meter.clone(),
         }
     }
 
@@ -217,6 +221,17 @@ impl Cell {
         request: WatchRequest,
         deadline: Instant,
     ) -> BoxFuture<'_, Result<Watch, RequestError>> {
+        self.watch_as_granted(request, TxClock::ZERO, deadline)
+    }
+
+    /// Like [`Cell::watch`], but a watch from timestamp zero omits the versions that were no longer
+    /// current at `floor`. Any other `since` must not precede `floor`.
+    pub fn watch_as_granted(
+        &self,
+        request: WatchRequest,
+        floor: TxClock,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<Watch, RequestError>> {
         Box::pin(async move {
             let WatchRequest { table, since, key, end, slice } = request;
             let deadline = self.await_timestamp(since.unwrap_or_default(), deadline).await?;
@@ -230,6 +245,7 @@ impl Cell {
                 read_demand: self.peer.read_demand.clone(),
                 at,
                 watched,
+                floor,
                 meter: MemoryMeter::default(),
             };
             let (since, stage, closed) = match since {
@@ -263,16 +279,19 @@ impl WatchSource {
         let first = self.at.iter().map(|place| {
             let at = ChangesAt::after(since);
             async {
-                tokio::time::timeout_at(deadline, pulls.clone().once(place.clone(), at, 1, Duration::ZERO))
-                    .await
+                let pull = pulls.clone().once(place.clone(), at, 1, Duration::ZERO);
+                // Drop the rows now, because each cohort may have returned a large value.
+                let is_buffered = async { Ok(matches!(pull.await?, Changes::Written { .. })) };
+                tokio::time::timeout_at(deadline, is_buffered).await
             }
         });
-        let (began, mut remembered) = (Instant::now(), true);
+        // Only a pass can omit the versions before the floor.
+        let (began, mut remembered) = (Instant::now(), self.floor <= since);
         for changes in join_all(first).await {
             match changes {
                 // A watch from timestamp zero needs only the versions that still exist.
                 Ok(Err(RequestError::Gone { .. })) if since == TxClock::ZERO => remembered = false,
-                Ok(changes) => remembered &= matches!(changes?, Changes::Written { .. }),
+                Ok(changes) => remembered &= changes?,
                 Err(_) => return Err(RequestError::TimedOut { waited: began.elapsed() }),
             }
         }

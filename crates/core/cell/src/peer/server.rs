@@ -10,10 +10,12 @@ use crate::rules::wire::{self, Envelope, Service};
 use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
+use skein_catalog::CATALOG_HOSTS_MAX;
 use skein_gossip::Peer;
 use skein_model::{CellVersion, HostId, RaftGroupId, StoreId};
 use skein_raft::ReplicaAddr;
 use skein_transport::{Chunks, ClockReading, Failure, Handler, Mark, PeerInfo, Revocation, Unreachable};
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::{Arc, Weak};
 use tokio::time::Instant;
@@ -112,6 +114,18 @@ impl Handler for PeerServer {
         })
     }
 
+    fn revocation_voters(&self) -> Vec<BTreeSet<HostId>> {
+        let Ok(peer) = self.peer() else { return Vec::new() };
+        let state = peer.catalog_state();
+        // While the catalog moves, its voters may be the former hosts, the new ones, or a mixture.
+        let former = state.atlas.cohorts.iter().take(1).flat_map(|it| it.origin()).take(CATALOG_HOSTS_MAX);
+        let known = peer.catalog.info().voters.iter().map(|voter| voter.host).collect();
+        let mut sets = vec![state.catalog_hosts(), former.copied().collect(), known];
+        sets.iter_mut().for_each(|hosts| hosts.retain(|host| state.members.contains_key(host)));
+        sets.retain(|hosts| !hosts.is_empty());
+        sets
+    }
+
     fn catalog(&self) -> u64 {
         self.peer().map_or(0, |peer| peer.catalog_state().version)
     }
@@ -151,7 +165,7 @@ impl Handler for PeerServer {
     }
 
     fn wall(&self) -> u64 {
-        self.clocks.shown()
+        self.clocks.steady()
     }
 
     fn clock(&self, from: &PeerInfo, reading: ClockReading) {

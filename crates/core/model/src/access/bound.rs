@@ -29,7 +29,7 @@ impl fmt::Display for UserNumber {
 }
 
 /// A set of rows to which permissions can apply.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum TableRef {
     /// The keys under `/catalog`.
     Catalog,
@@ -37,12 +37,19 @@ pub enum TableRef {
     Table(TableId),
 }
 
+/// A permission on a table or, with `None`, on all tables.
+pub(super) type TablePermission = (RowPermission, Option<TableRef>);
+
 static EVERY_KEY: [KeyRange; 1] = [KeyRange::ALL];
 
 /// The resolved permissions of a role, or those granted directly to a user. A role's permissions
 /// are shared between its users.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(super) struct Grants {
+    /// The role's name, or `None` for direct permissions.
+    pub(super) role: Option<String>,
+    /// The key prefixes of each permission on rows, as they are listed.
+    pub(super) prefixes: BTreeMap<TablePermission, BTreeSet<Vec<u8>>>,
     cell: BTreeSet<CellPermission>,
     /// The replication groups that the user may replicate.
     pub(super) copies: BTreeSet<String>,
@@ -59,8 +66,12 @@ impl Grants {
         Grants { cell: BTreeSet::from([CellPermission::All]), ..Grants::default() }
     }
 
-    fn bind(rights: &BTreeSet<Permission>, tables: &BTreeMap<String, TableId>) -> Grants {
-        let mut grants = Grants::default();
+    fn bind(
+        role: Option<&String>,
+        rights: &BTreeSet<Permission>,
+        tables: &BTreeMap<String, TableId>,
+    ) -> Grants {
+        let mut grants = Grants { role: role.cloned(), ..Grants::default() };
         for right in rights {
             match right {
                 Permission::Cell(right) => {
@@ -72,12 +83,7 @@ impl Grants {
                 Permission::Call(app) => {
                     grants.calls.insert(app.clone());
                 }
-                Permission::Rows(right, scope) => {
-                    grants.add(*right, scope, tables);
-                    if *right == RowPermission::Read {
-                        grants.add(RowPermission::Get, scope, tables);
-                    }
-                }
+                Permission::Rows(right, scope) => grants.add(*right, scope, tables),
             }
         }
         for ranges in grants.ranges.values_mut() {
@@ -91,18 +97,23 @@ impl Grants {
 
     fn add(&mut self, right: RowPermission, scope: &RowScope, tables: &BTreeMap<String, TableId>) {
         let (table, prefix) = match scope {
-            RowScope::All => {
-                self.everywhere.insert(right);
-                return;
-            }
-            RowScope::Table { name, prefix } if name == CATALOG => (TableRef::Catalog, prefix),
+            RowScope::All => (None, &[][..]),
+            RowScope::Table { name, prefix } if name == CATALOG => (Some(TableRef::Catalog), &prefix[..]),
             RowScope::Table { name, prefix } => match tables.get(name) {
-                Some(id) => (TableRef::Table(*id), prefix),
+                Some(id) => (Some(TableRef::Table(*id)), &prefix[..]),
                 // The parser has already rejected lists that refer to unknown tables.
                 None => return,
             },
         };
-        self.ranges.entry((table, right)).or_default().push(KeyRange::of_prefix(prefix));
+        self.prefixes.entry((right, table)).or_default().insert(prefix.to_vec());
+        let implied = (right == RowPermission::Read).then_some(RowPermission::Get);
+        for right in [right].into_iter().chain(implied) {
+            if let Some(table) = table {
+                self.ranges.entry((table, right)).or_default().push(KeyRange::of_prefix(prefix));
+            } else {
+                self.everywhere.insert(right);
+            }
+        }
     }
 
     pub(super) fn has(&self, right: CellPermission) -> bool {
@@ -138,7 +149,7 @@ pub(super) struct BoundUser {
     /// `None` if the user is not in the list: the server itself, or a client of an open cell.
     pub(super) number: Option<UserNumber>,
     pub(super) limit: Option<NonZeroU32>,
-    /// The user's direct and role permissions.
+    /// The user's direct permissions, if the user is in the list, followed by those of its roles.
     pub(super) grants: Vec<Arc<Grants>>,
 }
 
@@ -150,7 +161,7 @@ pub(super) struct BoundList {
     /// The tables referenced by the list, with the IDs that they had when the list was accepted.
     pub(super) tables: BTreeMap<String, TableId>,
     pub(super) users: BTreeMap<UserNumber, Arc<BoundUser>>,
-    roles: BTreeMap<String, Arc<Grants>>,
+    pub(super) roles: BTreeMap<String, Arc<Grants>>,
     /// Maps client certificate names to users.
     pub(super) certificates: BTreeMap<String, UserNumber>,
     pub(super) issuers: BTreeMap<String, IssuerRules>,
@@ -170,15 +181,15 @@ impl BoundList {
             tables.extend(id.map(|id| (name.to_owned(), id)));
             id.is_some()
         })?;
-        let bind = |rights| Arc::new(Grants::bind(rights, &tables));
+        let bind = |role, rights| Arc::new(Grants::bind(role, rights, &tables));
         let roles: BTreeMap<String, Arc<Grants>> =
-            roles.iter().map(|(name, rights)| (name.clone(), bind(rights))).collect();
+            roles.iter().map(|(name, rights)| (name.clone(), bind(Some(name), rights))).collect();
         let (mut users, mut certificates) = (BTreeMap::new(), BTreeMap::new());
         for (name, rules) in &rules {
             let number = number(name)?;
             certificates.extend(rules.certificates.iter().map(|name| (name.clone(), number)));
             let of_roles = rules.roles.iter().filter_map(|role| roles.get(role).cloned());
-            let grants = [bind(&rules.rights)].into_iter().chain(of_roles).collect();
+            let grants = [bind(None, &rules.rights)].into_iter().chain(of_roles).collect();
             let user =
                 BoundUser { name: name.as_str().into(), number: Some(number), limit: rules.limit, grants };
             users.insert(number, Arc::new(user));

@@ -43,15 +43,15 @@ pub enum AccessFault {
     Semicolon,
     /// A field is not a permission (or, in a user definition, a role or a limit).
     #[error(
-        "Unknown permission, expected\nget <table>; read <table>; write <table>; copy <group>; call \
-         <app>;\nobserve; operate; schema; backup; access; all;\nor, for a user,\n<role>; limit: \
+        "Unknown permission, expected\nget <table>; read <table>; history <table>; write <table>; copy \
+         <group>; call <app>;\nobserve; operate; schema; backup; access; all;\nor, for a user,\n<role>; limit: \
          <number>/s; cert: <name>;\nbut found"
     )]
     Field,
     /// A semicolon is missing at the end of a field.
     #[error("Expected ; after the permission, but found")]
     FieldEnd,
-    /// `get`, `read` or `write` is not followed by a table.
+    /// A permission on rows is not followed by a table.
     #[error(
         "Expected a table, such as\norders\nor with a key prefix\norders/\"eu:\"\nor * for all tables, but found"
     )]

@@ -157,7 +157,7 @@ impl<'a> AccessParser<'a, '_> {
         let is_new = names.insert(name);
         let is_reserved = || {
             RESERVED.contains(&name)
-                || RowPermission::by_name(name).is_some()
+                || RowPermission::by_name(name).is_some_and(|it| it != RowPermission::History)
                 || CellPermission::by_name(name).is_some()
         };
         if ACCESS_NAME_BYTES_MAX < name.len() {
@@ -180,7 +180,9 @@ impl<'a> AccessParser<'a, '_> {
         }
         let word = self.cursor.word();
         self.cursor.advance();
-        if let Some(right) = RowPermission::by_name(word) {
+        // A role may be called `history`, because the permission is newer than the language.
+        let is_role = word == RowPermission::History.name() && self.cursor.token == Token::Mark(b';');
+        if let Some(right) = RowPermission::by_name(word).filter(|_| !is_role) {
             rules.rights.insert(Permission::Rows(right, self.row_scope()?));
         } else if let Some(right) = CellPermission::by_name(word) {
             rules.rights.insert(Permission::Cell(right));

@@ -54,7 +54,7 @@ pub const FIRST_ADMIN: &str = "admin";
 /// internal requests. Cloning is cheap.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Principal {
-    user: Arc<BoundUser>,
+    pub(super) user: Arc<BoundUser>,
     version: u64,
     pub(super) credential: Credential,
     ends: Option<TxClock>,
@@ -87,6 +87,8 @@ pub struct Login {
     pub subject: String,
     /// The user's roles.
     pub roles: Vec<String>,
+    /// When the token was issued, or zero if it does not say.
+    pub issued: TxClock,
     /// When the token expires.
     pub ends: TxClock,
     /// The version of the issuer keys on the peer that verified the signature.

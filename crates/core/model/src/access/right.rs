@@ -1,10 +1,11 @@
 //! Permissions, as they are written in the access list.
 
+use serde::{Deserialize, Serialize};
 use std::fmt::{self, Write};
 
 named! {
     /// A permission on rows.
-    #[derive(PartialOrd, Ord)]
+    #[derive(PartialOrd, Ord, Serialize, Deserialize)]
     RowPermission {
         /// Allows reading a row by its key.
         Get = "get",
@@ -13,6 +14,8 @@ named! {
         Read = "read",
         /// Allows changing rows.
         Write = "write",
+        /// Extends `get` and `read` to the versions that were replaced before they were granted.
+        History = "history",
     }
 }
 

@@ -13,7 +13,7 @@ use super::bound::BoundUser;
 use super::principal::{Credential, LOCAL_KEY, Login};
 use super::refusal::{AccessRefusal, LoginError};
 use super::token::{SecretHash, TokenId};
-use super::{IssuerRules, Principal, UserNumber};
+use super::{IssuerRules, Principal, RowPermission, UserNumber};
 use crate::limits::{TOKENS_PER_USER_MAX, USER_NAMES_BYTES_MAX, USER_NUMBERS_MAX};
 use crate::{TableId, TxClock};
 use serde::{Deserialize, Serialize};
@@ -31,7 +31,7 @@ pub use stored::AccessStateFault;
 pub struct AccessState {
     version: u64,
     list_version: u64,
-    list: Arc<BoundList>,
+    pub(super) list: Arc<BoundList>,
     /// The name of every user that has ever been in the list. A user's number is the index of its
     /// name plus one.
     names: Arc<Vec<Arc<str>>>,
@@ -94,6 +94,13 @@ impl AccessState {
     /// Whether an access list has ever been set. From then on, every request must be authenticated.
     pub fn has_users(&self) -> bool {
         self.list_version != 0
+    }
+
+    /// Whether the list grants `history`, which cell version 0.9 cannot parse.
+    pub fn grants_history(&self) -> bool {
+        let direct = self.list.users.values().filter_map(|user| user.grants.first());
+        let mut granted = self.list.roles.values().chain(direct).flat_map(|grants| grants.prefixes.keys());
+        granted.any(|(right, _)| *right == RowPermission::History)
     }
 
     /// The text of the list, verbatim.

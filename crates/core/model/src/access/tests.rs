@@ -1,3 +1,4 @@
+mod grant_times;
 mod language;
 mod rights;
 mod state;

@@ -6,7 +6,9 @@ use skein_model::{CellId, HostId};
 use skein_transport::hello::{Greeting, HEAD_BYTES, Head, Hello, Route};
 use skein_transport::memory::MemoryNetwork;
 use skein_transport::wire::{Frame, Status};
-use skein_transport::{CallError, Io, Mark, Network, Options, Reason, Secret, Unreachable};
+use skein_transport::{
+    CallError, Io, Mark, Network, Options, Reason, Secret, Unreachable, VERSION_MAX, VERSION_MIN,
+};
 use std::assert_matches;
 use std::net::SocketAddr;
 use std::sync::atomic::Ordering;
@@ -443,7 +445,7 @@ async fn say(io: &mut Box<dyn Io>, greetings: &[&Greeting]) {
 #[tokio::test(start_paused = true)]
 async fn a_recorded_proof_opens_no_other_connection_and_is_no_proof_of_the_listener() {
     let network = MemoryNetwork::new();
-    let (a, b) = (with_secret(&network, 1, Some(1)).await, with_secret(&network, 2, Some(1)).await);
+    let (a, b) = (of_release(&network, 1, VERSION_MIN).await, of_release(&network, 2, VERSION_MIN).await);
     let is_refusal = |it: Greeting| matches!(it, Greeting::Refusal { reason: Reason::Secret, .. });
     // The test acts as a man in the middle, and captures a proof that `b` accepts.
     let mut between = network.listen(addr(66)).await.unwrap();
@@ -463,4 +465,70 @@ async fn a_recorded_proof_opens_no_other_connection_and_is_no_proof_of_the_liste
     assert_matches!(hear(&mut again).await, Greeting::Challenge(_));
     assert!(is_refusal(hear(&mut again).await));
     assert_eq!((a.connected(), b.connected()), (vec![], vec![]));
+}
+
+/// Starts a peer with a secret, which supports the versions up to `version`.
+async fn of_release(network: &MemoryNetwork, host: u64, version: u16) -> Peer {
+    let secret = Some(Secret::new(&[1; 16]).unwrap());
+    Peer::start(Options { secret, versions: VERSION_MIN..=version, ..options(network, host) }).await
+}
+
+/// Sends a request from `a` to `b` through a proxy, which passes the first greeting in each
+/// direction to `change`. Returns the outcome, and the bytes that `a` sent afterwards.
+async fn through_proxy(
+    network: &MemoryNetwork,
+    (a, b): (&Peer, &Peer),
+    change: fn(&mut Greeting),
+) -> (Result<Bytes, CallError>, Vec<u8>) {
+    let (mut listener, mut recorded) = (network.listen(addr(66)).await.unwrap(), Vec::new());
+    a.transport.learn(b.host, addr(66));
+    let proxy = async {
+        let (mut to_a, mut to_b) = (listener.accept().await.unwrap().0, dial(network, b.addr()).await);
+        for _ in 0..2 {
+            let mut greeting = hear(&mut to_a).await;
+            change(&mut greeting);
+            say(&mut to_b, &[&greeting]).await;
+            std::mem::swap(&mut to_a, &mut to_b);
+        }
+        let (mut from_a, mut from_b) = ([0; 4096], [0; 4096]);
+        loop {
+            tokio::select! {
+                Ok(read @ 1..) = to_a.read(&mut from_a) => {
+                    recorded.extend_from_slice(&from_a[..read]);
+                    let _ = to_b.write_all(&from_a[..read]).await;
+                }
+                Ok(read @ 1..) = to_b.read(&mut from_b) => drop(to_a.write_all(&from_b[..read]).await),
+                else => std::future::pending::<()>().await,
+            }
+        }
+    };
+    let outcome = tokio::select! {
+        outcome = a.ask(b, ECHO, "confidential") => outcome,
+        () = proxy => unreachable!(),
+    };
+    (outcome, recorded)
+}
+
+#[tokio::test(start_paused = true)]
+async fn peers_with_a_secret_encrypt_unless_one_is_of_the_first_release() {
+    for versions in [[VERSION_MAX, VERSION_MAX], [VERSION_MIN, VERSION_MAX], [VERSION_MAX, VERSION_MIN]] {
+        let network = MemoryNetwork::new();
+        let (a, b) = (of_release(&network, 1, versions[0]).await, of_release(&network, 2, versions[1]).await);
+        let (outcome, recorded) = through_proxy(&network, (&a, &b), |_| {}).await;
+        assert_eq!(outcome, Ok(Bytes::from("confidential")));
+        let is_readable = recorded.windows(12).any(|bytes| bytes == b"confidential");
+        assert_eq!(is_readable, versions.contains(&VERSION_MIN), "{versions:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn removing_the_offer_of_tls_fails_the_handshake() {
+    let network = MemoryNetwork::new();
+    let (a, b) = (of_release(&network, 1, VERSION_MAX).await, of_release(&network, 2, VERSION_MAX).await);
+    let remove_offer = |greeting: &mut Greeting| {
+        let Greeting::Challenge(nonce) = greeting else { panic!("{greeting:?}") };
+        nonce[15] ^= 1;
+    };
+    let (outcome, _) = through_proxy(&network, (&a, &b), remove_offer).await;
+    assert_matches!(outcome, Err(CallError::NotSent { why, .. }) if why.contains("different secrets"));
 }

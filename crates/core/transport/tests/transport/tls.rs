@@ -243,3 +243,39 @@ async fn a_false_report_ends_when_its_source_is_known_to_be_revoked() {
     new.notes.revoked.lock().unwrap().push(Revocation::Host(stolen.host));
     honest.ask(&new, ECHO, "").await.unwrap();
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_peer_admits_nobody_until_a_majority_of_the_voters_has_provided_its_list() {
+    let (network, ca) = (MemoryNetwork::new(), make_ca().unwrap());
+    let of = |host| with(options(&network, host), tls(&ca, &ca, host));
+    let (restarted, outsider) = (Peer::start(of(1)).await, Peer::start(of(9)).await);
+    restarted.notes.sources.lock().unwrap().extend([2, 3, 9].map(addr));
+    restarted.notes.voters.lock().unwrap().push([1, 2, 3].map(HostId).into());
+    outsider.knows(&restarted);
+    let why = outsider.ask(&restarted, ECHO, "").await.unwrap_err().to_string();
+    assert!(why.contains("cannot check whether"), "{why}");
+
+    // Two of the three voters suffice, so that a cell can start without the third.
+    let voter = Peer::start(of(2)).await;
+    tokio::time::sleep(std::time::Duration::from_secs(1)).await;
+    outsider.ask(&restarted, ECHO, "").await.unwrap();
+
+    // After a pause, the existing connections also need the lists.
+    voter.transport.close(std::time::Duration::ZERO).await;
+    tokio::time::advance(std::time::Duration::from_secs(4)).await;
+    assert!(outsider.ask(&restarted, ECHO, "").await.is_err());
+    assert_eq!(restarted.notes.requests.load(std::sync::atomic::Ordering::SeqCst), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_new_peer_waits_for_the_list_of_a_seed_unless_it_is_told_not_to() {
+    for (seed, trusts_unchecked_peers, admits) in [(2, false, false), (2, true, true), (1, false, true)] {
+        let (network, ca) = (MemoryNetwork::new(), make_ca().unwrap());
+        let of = |host| with(options(&network, host), tls(&ca, &ca, host));
+        let new = Peer::start(Options { trusts_unchecked_peers, ..of(1) }).await;
+        new.notes.sources.lock().unwrap().push(addr(seed));
+        let other = Peer::start(of(9)).await;
+        other.knows(&new);
+        assert_eq!(other.ask(&new, ECHO, "").await.is_ok(), admits, "seed {seed}");
+    }
+}

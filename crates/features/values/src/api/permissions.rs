@@ -19,6 +19,7 @@ fn values(view: &View<'_>) -> HttpResult<Values> {
 pub(crate) async fn query_index(view: &View<'_>, name: &str, query: IndexQuery) -> HttpResult<IndexScan> {
     view.check_range(query.table, b"", None).await?;
     view.check_not_undone([query.at])?;
+    view.check_floor(query.table, (b"", None), [query.at])?;
     values(view)?.query_index(query, view.deadline()).await?.map_err(|state| {
         let state = state.map_or_else(|| "is about to be built".to_owned(), |state| state.describe(true));
         Problem::new(Kind::IndexBuilding, format!("The index {name} {state}. Try again later."))

@@ -8,6 +8,7 @@ use crate::http::params::{RawParams, encode, flag, integer, same_path, text, tim
 use crate::http::problem::{HttpResult, Problem};
 use crate::http::reply::{JSON, number_value, text_value, whole};
 use crate::http::rows::{GeoHeaders, add_headers};
+use crate::state::access_lease::LAPSED;
 use crate::state::users::{Authors, LongRead};
 use crate::state::view::View;
 use bytes::{BufMut, Bytes, BytesMut};
@@ -166,14 +167,14 @@ pub(crate) async fn scan(
     params.until = headers.read_clock_and(params.until)?;
     let keys = KeyRange { start: params.key.clone(), end: params.end.clone() };
     let more = view.prepare_range(table, keys.clone(), headers).await?;
-    let mut scan = match headers.max_age() {
-        Some(age) => view.scan_recent(params.request(table), age).await?,
-        None => view.scan(params.request(table)).await?,
-    };
+    let mut scan = view.scan_recent(params.request(table), headers.max_age()).await?;
     if params.until.is_none() && scan.until() < params.since {
         // `since` came from another cohort whose clock is ahead, so no later versions exist yet.
         params.until = Some(params.since);
         scan = Box::pin(view.scan(params.request(table))).await?;
+    }
+    if params.pick != Pick::Latest {
+        view.check_no_gap(table, &keys, params.since).await?;
     }
     let until = scan.until();
     let link = |_: &Bytes, row: &ScanRow| params.next_link(path, until, row);
@@ -283,7 +284,14 @@ pub async fn respond(
             };
             page(rows, writer, limit, &link).await?
         }
-        (rows, None) => stream(rows, view.long_read(table, keys.start, keys.end), writer).await?,
+        (rows, None) => {
+            let mut right = view.long_read(table, keys.start, keys.end);
+            right.reach_back_to(match &rows {
+                Rows::Table(scan) if scan.window().pick != Pick::Latest => scan.window().since,
+                _ => until,
+            });
+            stream(rows, right, writer).await?
+        }
     };
     let headers = response.headers_mut();
     let media_type = if is_terminated { TERMINATED_LINES } else { format.media_type() };
@@ -427,7 +435,9 @@ async fn next_chunk(
 ) -> Result<Option<(Vec<ScanRow>, (Rows, LongRead))>, BrokenOff> {
     let rows = scan.next(CHUNK_ROWS_MAX).await;
     let (_, rows) = rows.map_err(|error| BrokenOff(error.to_string()))?;
-    if !right.is_allowed() {
+    if right.is_cut_off() {
+        return Err(BrokenOff(LAPSED.to_owned()));
+    } else if !right.is_allowed() {
         return Err(BrokenOff("the user no longer has permission to read these rows".to_owned()));
     }
     if !scan.try_reserve(0) {

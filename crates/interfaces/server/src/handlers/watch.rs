@@ -7,8 +7,10 @@ use crate::http::json::{Format, push_row, push_string};
 use crate::http::params::{RawParams, flag, time};
 use crate::http::problem::{HttpResult, Kind, Problem};
 use crate::http::rows::{add_headers, header};
+use crate::state::access_lease::LAPSED;
 use crate::state::users::{Authors, LongRead};
 use crate::state::view::View;
+use crate::state::view::copies::GapDetector;
 use bytes::{BufMut, Bytes, BytesMut};
 use futures_util::stream::{Stream, unfold};
 use http::Response;
@@ -64,14 +66,20 @@ pub(crate) async fn watch(
     let request = parse(table, &raw, headers)?;
     let clip = raw.clip_bytes()?;
     let keys = KeyRange { start: request.key.clone(), end: request.end.clone() };
-    let more = view.prepare_range(table, keys, headers).await?;
+    let more = view.prepare_range(table, keys.clone(), headers).await?;
     let permit = view.config().memory.try_reserve_for_answer(WATCH_RESERVED_BYTES);
     let permit = permit.ok_or_else(Problem::no_memory_for_answer)?;
-    let right = view.long_read(table, request.key.clone(), request.end.clone());
+    let mut right = view.long_read(table, request.key.clone(), request.end.clone());
+    right.reach_back_to(request.since.unwrap_or(TxClock::MAX));
+    let since = request.since.filter(|since| *since != TxClock::ZERO);
     let watch = view.watch(request).await.map_err(way_out)?;
+    if let Some(since) = since {
+        view.check_no_gap(table, &keys, since).await.map_err(way_out)?;
+    }
     watch.meter().set_permit(permit);
     let events = Events {
         watch,
+        gaps: view.gap_detector(table, keys, since),
         right,
         name,
         authors: view.authors(),
@@ -129,6 +137,7 @@ fn parse(table: TableId, raw: &RawParams<'_>, headers: &RequestHeaders<'_>) -> H
 /// Serialises the cell's watch events.
 struct Events {
     watch: Watch,
+    gaps: GapDetector,
     right: LongRead,
     name: Option<String>,
     clip: Option<usize>,
@@ -144,11 +153,25 @@ impl Events {
         if self.over {
             return None;
         }
-        let event = tokio::select! {
+        let mut event = tokio::select! {
             biased;
             _ = self.stopping.wait_for(|stopping| *stopping) => None,
             event = self.watch.next(ROWS_MAX, CHUNK_BYTES) => Some(event),
+            () = self.right.cut_off() => None,
         };
+        if self.right.is_cut_off() {
+            self.over = true;
+            return Some((cut_text(self.style, Cut::Failed, LAPSED), self));
+        }
+        let gap = if let Some(Ok(event)) = &event { self.gaps.check(event).await } else { Ok(None) };
+        match gap {
+            Ok(None) => {}
+            Ok(Some(detail)) => {
+                self.over = true;
+                return Some((cut_text(self.style, Cut::Gone, &detail), self));
+            }
+            Err(error) => event = Some(Err(error)),
+        }
         if !self.right.is_allowed() {
             self.over = true;
             let detail = "The user no longer has permission to read these rows.";
@@ -170,7 +193,10 @@ impl Events {
                 self.rows.increment(count as u64);
                 text
             }
-            Some(Ok(WatchEvent::Closed(time))) => closed_text(self.style, time),
+            Some(Ok(WatchEvent::Closed(time))) => {
+                self.right.advance_to(time);
+                closed_text(self.style, time)
+            }
             cut => {
                 self.over = true;
                 match cut {

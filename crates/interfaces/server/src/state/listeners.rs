@@ -51,6 +51,14 @@ impl Client {
         self.state.asks_for_users()
     }
 
+    /// Waits until this peer can check credentials, which takes a moment after it has been idle.
+    /// Call this before [`Client::authenticate`].
+    pub async fn await_access_list(&self) {
+        if self.requires_users() && !self.state.lease.is_valid() {
+            Box::pin(self.state.lease.renewed()).await;
+        }
+    }
+
     /// Identifies the user by the `Authorization` header or the client certificate.
     ///
     /// # Errors

@@ -74,9 +74,9 @@ impl KeyFile {
             // Accept only regular files, because reading from a pipe would block.
             _ if !found.is_file() => Err("it is not a regular file".to_owned()),
             bytes if FILE_BYTES_MAX < bytes => Err(format!("the file is too large ({bytes} bytes)")),
-            _ => std::fs::read(path).map_err(|error| error.to_string()),
+            _ => skein_files::read_text(path.as_ref()).map_err(|error| error.to_string()),
         });
-        let keys = read.and_then(|text| serde_json::from_slice(&text).map_err(|error| error.to_string()));
+        let keys = read.and_then(|text| serde_json::from_str(&text).map_err(|error| error.to_string()));
         let keys = keys.map(Arc::new).map_err(|why| {
             let known = before.is_some_and(|before| before.keys.is_some());
             let then = if known { "its earlier keys stay in use" } else { "its tokens are rejected" };
@@ -192,12 +192,16 @@ impl Issuers {
             Some(serde_json::Value::String(roles)) => roles.split(' ').map(str::to_owned).collect(),
             _ => Vec::new(),
         };
+        // If the issuer's clock is ahead, the token must still cover the present.
+        let wall = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs_f64();
+        let issued = ["iat", "nbf"].iter().find_map(|claim| others.get(*claim)?.as_f64()).unwrap_or_default();
         Ok(Login {
             token: token.into(),
             issuer: issuer.to_owned(),
             rules: rules.clone(),
             subject: sub,
             roles,
+            issued: TxClock((issued.min(wall) * 1e6) as u64),
             ends: TxClock((exp * 1e6) as u64),
             keys_version,
         })
@@ -279,6 +283,18 @@ mod tests {
             ("acme:ann".to_owned(), vec!["a".to_owned(), "b".to_owned()])
         );
         assert_eq!(login.ends, TxClock(4_000_000_000_000_000));
+    }
+
+    #[test]
+    fn a_token_proves_its_roles_from_when_it_was_issued_and_at_the_latest_from_now() {
+        let bench = Bench::new();
+        let issued = |claim: &str, seconds: u64| {
+            let mut claims = claims();
+            claims[claim] = seconds.into();
+            bench.check(&claims).unwrap().issued.0 / 1_000_000
+        };
+        assert_eq!([issued("iat", 1000), issued("nbf", 2000), issued("other", 1000)], [1000, 2000, 0]);
+        assert!(issued("iat", 3_999_999_999) <= SystemTime::UNIX_EPOCH.elapsed().unwrap().as_secs());
     }
 
     #[test]

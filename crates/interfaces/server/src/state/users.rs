@@ -5,15 +5,18 @@ use crate::connection::limits::Connection;
 use crate::http::headers::{RequestHeaders, clip};
 use crate::http::problem::{HttpResult, Kind, Problem};
 use crate::state::State;
+use crate::state::access_lease::{AccessLease, lapsed};
 use crate::state::logins::{Issuers, Rejection};
 use http::header::{HeaderValue, WWW_AUTHENTICATE};
 use skein_api::access::hash;
 use skein_catalog::CatalogState;
+use skein_cell::Cell;
 use skein_model::access::{AccessState, AccessToken, Action, Principal, TableRef};
 use skein_model::{TableId, TxClock, VersionInfo};
 use std::borrow::Cow;
+use std::cell::OnceCell;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 use tokio::sync::watch;
 
 /// The server closes a connection after this many invalid tokens.
@@ -37,10 +40,10 @@ impl State {
             return Ok(self.anybody.clone());
         }
         let access = self.catalog.borrow().access.clone();
-        let user = match recognise(conn, headers, &access)? {
+        let user = match recognise(conn, headers, &access, &self.cell)? {
             Some(user) if user.version() == access.version() && user.ends().is_none() => user,
             Some(user) => {
-                let renewed = self.issuers.renewed(&access, &user, self.cell.now());
+                let renewed = self.issuers.renewed(&access, &user, self.cell.credential_time());
                 let renewed = renewed.map_err(|rejection| reject(rejection, |why| refuse(conn, why)))?;
                 if let Some(value) = headers.authorization
                     && (renewed.version() != user.version() || renewed.login() != user.login())
@@ -53,10 +56,17 @@ impl State {
         };
         // The local key is valid only from this machine. Check this on every request, even if the
         // token lookup was cached.
-        if user.is_internal() && !(conn.is_local() && headers.forwarded_for.is_empty()) {
+        if user.is_internal() && !(self.is_from_this_machine(conn) && headers.forwarded_for.is_empty()) {
             return Err(refuse(conn, "this token is only valid on the server's own machine"));
         }
+        check_lease(&self.lease, &user)?;
         Ok(user)
+    }
+
+    /// Whether the client is on this machine. A server that is bound to one address cannot be
+    /// reached over loopback, so a local client then comes from that address.
+    fn is_from_this_machine(&self, conn: &Connection) -> bool {
+        conn.is_local() || [self.config.http_addr.ip(), self.config.admin_addr.ip()].contains(&conn.from)
     }
 
     /// Counts a request against its user's rate limit.
@@ -78,14 +88,18 @@ impl State {
     /// The user who made a rejected request, if the credentials are valid.
     pub(crate) fn refused_user(&self, conn: &Connection, headers: &RequestHeaders<'_>) -> Option<Principal> {
         let access = self.catalog.borrow().access.clone();
-        recognise(conn, headers, &access).ok().flatten()
+        recognise(conn, headers, &access, &self.cell).ok().flatten()
     }
 
     /// Enforces connection timeouts, and stops charging connections to users whose credentials have
-    /// been revoked or have expired.
+    /// been revoked or have expired. Keeps the lease renewed while any user is connected.
     pub(crate) fn sweep_connections(&self) {
-        let (access, now) = (self.catalog.borrow().access.clone(), self.cell.now());
+        let (access, now) = (self.catalog.borrow().access.clone(), self.cell.credential_time());
+        let renewal = OnceCell::new();
         self.connections.sweep(self.asks_for_users(), |user| {
+            if !user.is_anonymous() {
+                renewal.get_or_init(|| self.lease.is_valid());
+            }
             // The user's permissions may come from a later version than `access`, because a
             // concurrent request may have seen a newer access list.
             let is_current = access.version() <= user.version() && user.ends().is_none_or(|ends| now < ends);
@@ -95,9 +109,21 @@ impl State {
 
     /// Returns the same user with current permissions.
     pub(super) fn present<'a>(&self, user: &'a Principal) -> HttpResult<Cow<'a, Principal>> {
+        check_lease(&self.lease, user)?;
         let access = self.catalog.borrow().access.clone();
+        self.renewed(&access, user)
+    }
+
+    /// The time from which the user may read the versions of some rows.
+    pub(super) fn floor(&self, user: &Principal, action: &Action<'_>) -> HttpResult<TxClock> {
+        // The permissions and their times must come from the same version of the catalog.
+        let catalog = self.catalog.borrow().clone();
+        Ok(catalog.additions.grant_times.floor(&*self.renewed(&catalog.access, user)?, action))
+    }
+
+    fn renewed<'a>(&self, access: &AccessState, user: &'a Principal) -> HttpResult<Cow<'a, Principal>> {
         let is_locked = self.config.access == Access::Users || access.has_users();
-        renew(&access, &self.issuers, user, is_locked, || self.cell.now())
+        renew(access, &self.issuers, user, is_locked, || self.cell.credential_time())
     }
 
     /// Looks up the user for a token, and caches the result on this connection.
@@ -119,7 +145,7 @@ impl State {
         if token.contains(&b'.') {
             let login = self.issuers.check(access, token);
             let login = login.map_err(|rejection| reject(rejection, |why| refuse(conn, why)))?;
-            let user = access.log_in(Arc::new(login), self.cell.now());
+            let user = access.log_in(Arc::new(login), self.cell.credential_time());
             let user = user.map_err(|why| refuse(conn, &why.to_string()))?;
             self.check_encrypted(conn, &user, "Log in again using https://")?;
             conn.credentials.cache(value, &user);
@@ -133,7 +159,7 @@ impl State {
             let is_first = access.version() == 0 && self.config.first_admin == Some((token.id, hash));
             let known = match is_first {
                 true => Ok(Principal::first_admin(token.id)),
-                false => access.authenticate(token.id, &hash, self.cell.now()),
+                false => access.authenticate(token.id, &hash, self.cell.credential_time()),
             };
             let user = known.map_err(|why| refuse(conn, &why.to_string()))?;
             let replace = format!("Replace it with `skein user token {} --replace`", user.name());
@@ -166,6 +192,12 @@ impl State {
     }
 }
 
+/// Rejects credentials while this peer may have missed their revocation. The local key does not
+/// depend on the access list.
+fn check_lease(lease: &AccessLease, user: &Principal) -> HttpResult<()> {
+    if user.is_anonymous() || lease.is_valid() { Ok(()) } else { Err(lapsed()) }
+}
+
 /// Returns the user identified by the request's token or, if there is no token, by the client
 /// certificate. The permissions may be stale. Returns `None` if the token is not cached. Has no
 /// side effects.
@@ -173,11 +205,17 @@ fn recognise(
     conn: &Connection,
     headers: &RequestHeaders<'_>,
     access: &AccessState,
+    cell: &Cell,
 ) -> HttpResult<Option<Principal>> {
     if let Some(value) = headers.authorization {
         return Ok(conn.credentials.cached(value));
     }
+    // TLS checks a certificate only against the wall clock, which may have been set back.
+    let now = || UNIX_EPOCH + Duration::from_micros(cell.credential_time().0);
     match conn.credentials.certificate() {
+        Some(shown) if shown.has_expired(now()) => {
+            Err(unauthenticated("The client certificate has expired."))
+        }
         Some(shown) => access
             .of_certificate(&shown.name)
             .map(Some)
@@ -275,7 +313,10 @@ pub struct LongRead {
     catalog: watch::Receiver<Arc<CatalogState>>,
     cell: skein_cell::Cell,
     issuers: Issuers,
+    lease: AccessLease,
     user: Principal,
+    /// The response may contain versions that were replaced after this time.
+    reach: TxClock,
     table: TableId,
     start: bytes::Bytes,
     end: Option<bytes::Bytes>,
@@ -293,7 +334,9 @@ impl LongRead {
             catalog: state.catalog.clone(),
             cell: state.cell.clone(),
             issuers: state.issuers.clone(),
+            lease: state.lease.clone(),
             user: user.clone(),
+            reach: TxClock::MAX,
             table,
             start,
             end,
@@ -305,11 +348,42 @@ impl LongRead {
         self.catalog.borrow().schema.table(name).is_some_and(|table| table.id == self.table)
     }
 
+    /// Declares the timestamp from which the rest of the response shows the rows, so that it ends
+    /// if the user loses the `history` permission that it relies on.
+    pub(crate) fn reach_back_to(&mut self, time: TxClock) {
+        self.reach = time.max(self.floor());
+    }
+
+    /// Declares that the rest of the response shows only changes after `time`.
+    pub(crate) fn advance_to(&mut self, time: TxClock) {
+        self.reach = self.reach.max(time);
+    }
+
+    fn action(&self) -> Action<'_> {
+        Action::Read { table: TableRef::Table(self.table), start: &self.start, end: self.end.as_deref() }
+    }
+
+    fn floor(&self) -> TxClock {
+        let additions = self.catalog.borrow().additions.clone();
+        additions.grant_times.floor(&self.user, &self.action())
+    }
+
     /// Whether the user may still read these rows.
     pub(crate) fn is_allowed(&mut self) -> bool {
-        let table = TableRef::Table(self.table);
+        let version = self.user.version();
         self.renew()
-            && self.user.allows(&Action::Read { table, start: &self.start, end: self.end.as_deref() })
+            && self.user.allows(&self.action())
+            && (version == self.user.version() || self.floor() <= self.reach)
+    }
+
+    /// Whether this peer has lost the contact that it needs to check the user's credentials.
+    pub(crate) fn is_cut_off(&self) -> bool {
+        check_lease(&self.lease, &self.user).is_err()
+    }
+
+    /// Waits until [`LongRead::is_cut_off`].
+    pub(crate) async fn cut_off(&self) {
+        if self.user.is_anonymous() { std::future::pending().await } else { self.lease.ended().await }
     }
 
     /// Whether the user may still read the first row in the range.
@@ -319,8 +393,12 @@ impl LongRead {
 
     /// Refreshes the user's permissions. Returns whether the credentials are still valid.
     fn renew(&mut self) -> bool {
+        if self.is_cut_off() {
+            return false;
+        }
         let access = self.catalog.borrow().access.clone();
-        let user = renew(&access, &self.issuers, &self.user, access.has_users(), || self.cell.now());
+        let user =
+            renew(&access, &self.issuers, &self.user, access.has_users(), || self.cell.credential_time());
         user.map(Cow::into_owned).map(|user| self.user = user).is_ok()
     }
 }

@@ -4,7 +4,8 @@
 //! Row methods check permissions per row. All other access goes through [`View::cell`], which
 //! checks the permission specified in the route table.
 
-mod copies;
+pub(crate) mod copies;
+mod history;
 mod monitoring;
 mod names;
 mod restores;
@@ -14,6 +15,8 @@ use crate::http::headers::{RequestHeaders, clip};
 use crate::http::problem::{HttpResult, Kind, Problem};
 use crate::http::route::Needs;
 use crate::state::State;
+use crate::state::access_lease::LAPSED;
+use crate::state::admission::WorkQueues;
 use crate::state::extensions::{Replication, ValueRequest, ValueRequests};
 use crate::state::routes::Routes;
 use crate::state::users::{Authors, LongRead};
@@ -27,8 +30,8 @@ use skein_cell::{
 use skein_model::access::{Action, Forbidden, Principal, TableRef};
 use skein_model::system_tables::OUTCOMES;
 use skein_model::{
-    BulkDeletion, Expect, HostId, KeyRange, RowOp, Schema, TableId, Transaction, Ttl, TxClock, TxId, Value,
-    VersionInfo, WriteOp,
+    BulkDeletion, Expect, HostId, KeyRange, Pick, RowOp, Schema, TableId, Transaction, Ttl, TxClock, TxId,
+    Value, VersionInfo, WriteOp,
 };
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -142,6 +145,11 @@ impl<'a> View<'a> {
         RequestConfig { memory: self.memory, body_timeout: self.state.config.body_timeout }
     }
 
+    /// The queues in which heavy requests wait for admission.
+    pub(crate) fn work_queues(&self) -> &'a WorkQueues {
+        &self.state.work_queues
+    }
+
     /// The server's configuration.
     pub fn server_config(&self) -> &'a ServerConfig {
         &self.state.config
@@ -192,6 +200,11 @@ impl View<'_> {
             self.check_not_dropped(table).await?;
         }
         let reply = self.state.cell.read(table, key.clone(), at, self.deadline()).await?;
+        if let Some(at) = at
+            && let Some(floor) = self.floor_after(at, table, &key)?
+        {
+            Box::pin(self.check_unchanged((table, key.clone()), &reply, floor)).await?;
+        }
         if is_use && reply.needs_extension() {
             return Ok(self.state.cell.record_use((table, key), reply, at.is_none(), self.deadline()).await);
         }
@@ -208,7 +221,10 @@ impl View<'_> {
         self.check(&Action::Get(TableRef::Table(table), &key))?;
         self.audit_read(table, &key, None);
         self.note_access(table, &key, false);
-        let reply = self.state.cell.read_recent(table, key.clone(), age, self.deadline()).await?;
+        let mut reply = self.state.cell.read_recent(table, key.clone(), age, self.deadline()).await?;
+        if self.floor_after(reply.read_time, table, &key)?.is_some() {
+            reply = self.state.cell.read_boxed(table, key.clone(), None, self.deadline()).await?;
+        }
         Ok(self.state.cell.record_use((table, key), reply, true, self.deadline()).await)
     }
 
@@ -401,9 +417,7 @@ impl View<'_> {
 
     /// Starts a scan, if the user may read its range.
     pub async fn scan(&self, request: ScanRequest) -> HttpResult<Scan> {
-        self.check_range(request.table, &request.key, request.end.as_deref()).await?;
-        self.check_not_undone([Some(request.window.since), request.window.until])?;
-        Ok(self.state.cell.scan(request, self.deadline()).await?)
+        self.scan_recent(request, None).await
     }
 
     /// Checks that the user may read a range of a table, and that the table is not dropped.
@@ -449,16 +463,23 @@ impl View<'_> {
     }
 
     /// Scans rows, allowing them to be stale by up to `age`.
-    pub(crate) async fn scan_recent(&self, request: ScanRequest, age: Duration) -> HttpResult<Scan> {
-        self.check_range(request.table, &request.key, request.end.as_deref()).await?;
-        self.check_not_undone([Some(request.window.since), request.window.until])?;
-        Ok(self.state.cell.scan_recent(request, age, self.deadline()).await?)
+    pub(crate) async fn scan_recent(&self, request: ScanRequest, age: Option<Duration>) -> HttpResult<Scan> {
+        let (keys, window) = ((&request.key[..], request.end.as_deref()), request.window);
+        self.check_range(request.table, keys.0, keys.1).await?;
+        self.check_not_undone([Some(window.since), window.until])?;
+        // A history from zero has whichever versions are available. Any other must be complete.
+        let since = Some(window.since).filter(|since| *since != TxClock::ZERO && window.pick != Pick::Latest);
+        let floor = self.check_floor(request.table, keys, [since, window.until])?;
+        Ok(self.state.cell.scan_as_granted(request, floor, age, self.deadline()).await?)
     }
 
     pub(crate) async fn watch(&self, request: WatchRequest) -> HttpResult<Watch> {
-        self.check_range(request.table, &request.key, request.end.as_deref()).await?;
+        let keys = (&request.key[..], request.end.as_deref());
+        self.check_range(request.table, keys.0, keys.1).await?;
         self.check_not_undone([request.since])?;
-        Ok(self.state.cell.watch(request, self.deadline()).await?)
+        let since = request.since.filter(|since| *since != TxClock::ZERO);
+        let floor = self.check_floor(request.table, keys, [since])?;
+        Ok(self.state.cell.watch_as_granted(request, floor, self.deadline()).await?)
     }
 
     /// Rejects a user who may not read the whole table.
@@ -477,8 +498,11 @@ impl View<'_> {
         while !rest.is_empty() {
             let ops = &rest[..at_once.min(rest.len())];
             let (id, hidden) = (self.draw_tx_id(ops), self.chunks_for(ops).await?);
-            let transaction =
+            let mut transaction =
                 Transaction { id, id_from_client: false, condition: None, author: None, ops: ops.to_vec() };
+            for op in transaction.ops.iter_mut().filter(|op| !op.expect.is_empty()) {
+                op.expect.insert(0, skein_catalog::geo::restrictions::LOCAL_GUARD);
+            }
             match Box::pin(self.commit(transaction, hidden)).await {
                 Ok((TxOutcome::Committed(_), _)) => rest = &rest[ops.len()..],
                 Ok((outcome, _)) => return Ok(Some((outcome, rest))),
@@ -562,7 +586,10 @@ impl View<'_> {
 
     /// Whether this peer can serve rows.
     pub fn readiness(&self) -> Readiness {
-        self.state.cell.monitor().readiness()
+        match self.state.cell.monitor().readiness() {
+            Readiness::Ready if self.state.lease.is_lost() => Readiness::NotReady(LAPSED.to_owned()),
+            readiness => readiness,
+        }
     }
 }
 

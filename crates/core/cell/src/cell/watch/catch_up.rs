@@ -15,6 +15,7 @@
 //! read again later.
 
 use super::{LOOK_AGAIN, SETTLE_WITHIN, WatchSource};
+use crate::cell::scans::grant_filter::GrantFilter;
 use crate::cell::scans::merge::{Merge, RowSource};
 use crate::peer::routing::routes::Place;
 use bytes::Bytes;
@@ -271,6 +272,7 @@ struct HistoryRead {
     /// whichever versions exist.
     all: bool,
     rows: Merge,
+    filter: Option<GrantFilter>,
     /// Rows that have arrived and are not processed yet.
     come: VecDeque<ScanRow>,
     ended: bool,
@@ -307,6 +309,7 @@ impl HistoryRead {
             deadline,
             all,
             rows,
+            filter: (since < source.floor).then(|| GrantFilter::new(source.floor, None)),
             come: VecDeque::new(),
             ended: false,
             fold: Fold::new(ROW_BYTES),
@@ -337,8 +340,11 @@ impl HistoryRead {
             }
             let wait = if late { Instant::now() + RETRY } else { self.deadline };
             let Ok(come) = tokio::time::timeout_at(wait, self.rows.next(budget)).await else { continue };
-            let come = come?;
+            let mut come = come?;
             self.ended = come.is_empty();
+            if let Some(filter) = &mut self.filter {
+                come.retain(|row| filter.shows(row));
+            }
             let (delivered, table) = (&self.delivered, self.table);
             self.come.extend(come.into_iter().filter(|row| !delivered.has(table, row)));
         }

@@ -135,7 +135,7 @@ role clerk { read patients };
                            ^
 
 Unknown permission, expected
-get <table>; read <table>; write <table>; copy <group>; call <app>;
+get <table>; read <table>; history <table>; write <table>; copy <group>; call <app>;
 observe; operate; schema; backup; access; all;
 or, for a user,
 <role>; limit: <number>/s; cert: <name>;

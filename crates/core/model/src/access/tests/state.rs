@@ -267,6 +267,7 @@ fn an_issuers_user_has_its_roles_and_gets_a_number_before_it_writes() {
         rules: before.issuer("https://login").unwrap().1.clone(),
         subject: "ann".into(),
         roles: vec!["clerk".into(), "undefined".into()],
+        issued: TxClock::ZERO,
         ends: TxClock(100),
         keys_version: 0,
     });

@@ -10,6 +10,7 @@ use skein_transport::{
     CallError, Chunks, ClockReading, Failure, Handler, Identity, Mark, Options, PeerInfo, Revocation, Tls,
     Transport, Unreachable, cert,
 };
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
@@ -50,6 +51,8 @@ pub struct Notes {
     /// This peer's revocation list, and the peers whose lists it fetches.
     pub revoked: Mutex<Vec<Revocation>>,
     pub sources: Mutex<Vec<SocketAddr>>,
+    /// The hosts that decide on revocations.
+    pub voters: Mutex<Vec<BTreeSet<HostId>>>,
     /// The newest mark on this peer's disk, and the marks recorded for other peers.
     pub last_mark: Mutex<Option<Mark>>,
     pub known_marks: Mutex<Vec<(HostId, Mark)>>,
@@ -112,6 +115,10 @@ impl Handler for Recorder {
 
     fn revocation_sources(&self) -> BoxFuture<'static, Vec<String>> {
         Box::pin(std::future::ready(self.0.sources.lock().unwrap().iter().map(ToString::to_string).collect()))
+    }
+
+    fn revocation_voters(&self) -> Vec<BTreeSet<HostId>> {
+        self.0.voters.lock().unwrap().clone()
     }
 
     fn mark(&self) -> Option<Mark> {

@@ -39,6 +39,7 @@ pub use peer::jobs::JobReport;
 pub use peer::options::{CellOptions, LogOpener, OpenError, OwnerCheck};
 pub use peer::phases::{PhaseTimes, RequestPhase};
 pub use peer::registry::PeerRequest;
+pub use peer::work_queue::{Turn, WorkQueue};
 pub use rules::api::{
     HostWeight, ReadReply, Readiness, ScanRequest, ScanWindow, TableInfo, TxOutcome, TxStatus,
 };

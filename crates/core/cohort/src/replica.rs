@@ -4,6 +4,7 @@ pub(crate) mod applied;
 pub(crate) mod arrivals;
 pub(crate) mod backlog;
 pub mod change_log;
+pub(crate) mod lookups;
 pub mod pins;
 pub mod recent;
 pub(crate) mod replica_id;

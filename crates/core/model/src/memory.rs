@@ -16,9 +16,11 @@
 //! Each share is limited to one overdraft, so a slow reader cannot block another user or an
 //! administrator.
 
+use crate::Transaction;
 use bytes::Bytes;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::task::Waker;
 
 /// The maximum number of concurrent responses that may exceed the budget. The first element applies
 /// to administrators, and the second to other users.
@@ -26,6 +28,27 @@ const OVERDRAFTS_MAX: [usize; 2] = [1, 2];
 
 /// The size above which the copies of a write are accounted for, in bytes.
 pub const LARGE_WRITE_BYTES: usize = 2 << 20;
+
+/// The memory that one written row uses on its leader, from the sequencer to the write buffer,
+/// excluding its key and value. The peer that coordinates the write uses as much again.
+pub const WRITTEN_ROW_BYTES: usize = 768;
+
+/// A permit that grows beyond this size [reports a surge](MemoryBudget::note_surge).
+const SURGE_BYTES: usize = 256 << 10;
+
+/// The memory that a write uses beside its request body, if it has `ops` operations whose keys and
+/// values total `bytes`.
+pub const fn write_weight(ops: usize, bytes: usize) -> usize {
+    2 * (ops * WRITTEN_ROW_BYTES + bytes)
+}
+
+impl Transaction {
+    /// See [`write_weight`].
+    pub fn weight(&self) -> usize {
+        let key_bytes: usize = self.ops.iter().map(|op| op.key.len()).sum();
+        write_weight(self.ops.len(), key_bytes + self.value_bytes())
+    }
+}
 
 /// A memory budget in bytes. Clones refer to the same budget.
 #[derive(Debug, Clone)]
@@ -67,7 +90,7 @@ impl ShareState {
     }
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct BudgetState {
     used: AtomicUsize,
     /// The number of bytes currently reserved for responses.
@@ -79,17 +102,16 @@ struct BudgetState {
     is_overdrawn: AtomicBool,
     /// The number of permits currently exceeding the budget, indexed like [`OVERDRAFTS_MAX`].
     overdrafts: [AtomicUsize; 2],
+    /// See [`MemoryBudget::set_scarce`].
+    is_scarce: AtomicBool,
+    /// See [`MemoryBudget::wake_on_surge`].
+    surge_waker: OnceLock<Waker>,
 }
 
 impl MemoryBudget {
     /// Creates a budget of `limit` bytes.
     pub fn new(limit: usize) -> Self {
-        let (used, responses, limit) = (AtomicUsize::new(0), AtomicUsize::new(0), AtomicUsize::new(limit));
-        let (copies, is_overdrawn, overdrafts) = Default::default();
-        Self {
-            shared: Arc::new(BudgetState { used, responses, limit, copies, is_overdrawn, overdrafts }),
-            share: None,
-        }
+        Self { shared: Arc::new(BudgetState { limit: limit.into(), ..BudgetState::default() }), share: None }
     }
 
     /// Creates an empty share of this budget. Reservations made through the share or its clones
@@ -98,6 +120,11 @@ impl MemoryBudget {
         let (used, responses, is_overdrawn) = Default::default();
         let share = ShareState { kind, used, responses, is_overdrawn };
         Self { shared: self.shared.clone(), share: Some(Arc::new(share)) }
+    }
+
+    /// Whether both handles charge the same share, or no share.
+    pub fn is_same_share(&self, other: &MemoryBudget) -> bool {
+        self.share.as_ref().map(Arc::as_ptr) == other.share.as_ref().map(Arc::as_ptr)
     }
 
     /// Reserves `bytes` until the permit is dropped. `None` if they do not fit.
@@ -165,6 +192,28 @@ impl MemoryBudget {
     pub fn set_limit(&self, bytes: usize) {
         self.shared.limit.store(bytes, Ordering::Relaxed);
     }
+
+    /// Records whether the whole process exceeds its budget. Fewer heavy requests run while it does.
+    pub fn set_scarce(&self, is_scarce: bool) {
+        self.shared.is_scarce.store(is_scarce, Ordering::Relaxed);
+    }
+
+    /// See [`MemoryBudget::set_scarce`].
+    pub fn is_scarce(&self) -> bool {
+        self.shared.is_scarce.load(Ordering::Relaxed)
+    }
+
+    /// Registers the task that watches the memory of the process. Only the first call has an effect.
+    pub fn wake_on_surge(&self, waker: Waker) {
+        self.shared.surge_waker.get_or_init(|| waker);
+    }
+
+    /// Reports that the memory of the process may be about to grow quickly.
+    pub fn note_surge(&self) {
+        if let Some(waker) = self.shared.surge_waker.get() {
+            waker.wake_by_ref();
+        }
+    }
 }
 
 /// Bytes reserved from a [`MemoryBudget`]. Dropping the permit releases them.
@@ -205,6 +254,9 @@ impl Permit {
             }
         }
         self.bytes += more;
+        if SURGE_BYTES < self.bytes {
+            self.budget.note_surge();
+        }
         true
     }
 

@@ -3,6 +3,7 @@
 use crate::config::ServerConfig;
 use crate::connection::accept::accept;
 use crate::connection::limits::TICK;
+use crate::connection::quota::CONNECTION_BYTES;
 use crate::dispatch::Dispatcher;
 use crate::http::route::Port;
 use crate::state::State;
@@ -90,13 +91,16 @@ impl Server {
     /// Requires a tokio runtime.
     ///
     /// Raises the process's open file limit as far as permitted. If it is still too low, the server
-    /// reduces its connection limit to leave enough file descriptors for the store.
+    /// reduces its connection limit to leave enough file descriptors for the store. Idle
+    /// connections may use at most as much memory as requests.
     pub fn bind(
         mut config: ServerConfig,
         cell: Cell,
         mut extensions: Extensions,
         metrics: MetricsHandle,
     ) -> Result<Server, BindError> {
+        let affordable = (config.memory.limit() / CONNECTION_BYTES).max(CONNECTIONS_MIN);
+        config.connections_max = config.connections_max.min(affordable);
         fit_connections(&mut config, raise_open_files());
         let (data, http_addr) = listen(config.http_addr, "rows", "--http-addr")?;
         let (admin, admin_addr) = listen(config.admin_addr, "the admin API and console", "--admin-addr")?;

@@ -5,17 +5,23 @@
 //! whole process with its budget, and checks how much is still available on the machine and in the
 //! cgroup. Under memory pressure, it first makes the allocator return free memory to the operating
 //! system. If that is not enough, it shrinks the stores' caches and write buffers, and later grows
-//! them back in small steps.
+//! them back in small steps. While the process exceeds its whole budget, heavy requests also run
+//! one at a time.
 
 use super::Split;
 use super::machine::{self, Left};
-use skein_cell::Cell;
+use skein_cell::{Cell, MemoryBudget};
 use std::path::Path;
+use std::sync::Arc;
+use std::task::{Wake, Waker};
 use std::time::{Duration, Instant};
+use tokio::sync::Notify;
 
 /// Sampling intervals: `CALM` while the stores have their full limit, `SHORT` while it is reduced.
 const CALM: Duration = Duration::from_millis(200);
 const SHORT: Duration = Duration::from_millis(100);
+/// The sampling interval while large requests arrive.
+const SURGING: Duration = Duration::from_millis(20);
 /// An eighth of the budget is kept as headroom for growth between samples.
 const SPARE_PART: u64 = 8;
 /// A sixteenth of machine or cgroup memory, up to `OTHERS_MAX` bytes, is left for other processes.
@@ -104,15 +110,27 @@ impl Keeper {
     }
 }
 
+/// Ends the wait for the next sample when a large request arrives.
+#[derive(Default)]
+struct Surge(Notify);
+
+impl Wake for Surge {
+    fn wake(self: Arc<Self>) {
+        self.0.notify_one();
+    }
+}
+
 /// Regulates the process's memory use until the future is dropped. On systems that do not report a
 /// process's memory use, only configures the allocator.
-pub async fn keep(split: Split, log_cache: u64, cell: Cell) {
+pub async fn keep(split: Split, log_cache: u64, cell: Cell, requests: MemoryBudget) {
     let mut retains = true;
     skein_allocator::retain_freed_pages(retains);
     let root = Path::new("/");
     let Some(mut seen) = Seen::look(root) else { return };
     let mut keeper = Keeper::new(split, log_cache);
     let full = keeper.full();
+    let surge = Arc::new(Surge::default());
+    requests.wake_on_surge(Waker::from(surge.clone()));
     let mut give_back_from = Instant::now();
     // Whether the stores have just freed memory. The allocator retains freed memory for a while, so
     // the next sample would not show the reduction unless it is released explicitly.
@@ -137,6 +155,7 @@ pub async fn keep(split: Split, log_cache: u64, cell: Cell) {
                 give_back_from = Instant::now() + REST;
             }
         }
+        requests.set_scarce(split.budget < seen.own);
         let before = keeper.now;
         keeper.follow(&seen);
         let now = keeper.now;
@@ -149,7 +168,10 @@ pub async fn keep(split: Split, log_cache: u64, cell: Cell) {
             let Seen { own, left } = &seen;
             tracing::info!(own, budget = split.budget, ?left, "shrinking caches: memory is low");
         }
-        tokio::time::sleep(if now < full { SHORT } else { CALM }).await;
+        let interval = if now < full { SHORT } else { CALM };
+        if tokio::time::timeout(interval, surge.0.notified()).await.is_ok() {
+            tokio::time::sleep(SURGING).await;
+        }
         // Sampling can itself fail under memory pressure. If so, reuse the previous sample.
         seen = Seen::look(root).unwrap_or(seen);
     }

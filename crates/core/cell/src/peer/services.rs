@@ -1,16 +1,16 @@
 //! RPC handlers for the cell's built-in peer services.
 
 use crate::peer::follower_reads::{GROUPS_MAX, WITHIN};
+use crate::peer::forwarded::ForwardedRequests;
 use crate::peer::reclaims::Progress;
 use crate::peer::registry::{PeerRequest, PeerResponse};
 use crate::peer::state::PeerState;
-use crate::rules::wire::{self, AskReclaim, RowCall, RowRequest, RowResponse, Service, fail, failure};
+use crate::rules::wire::{self, AskReclaim, RowCall, Service, fail, failure};
 use bytes::Bytes;
 use futures_util::FutureExt;
 use futures_util::future::join_all;
 use serde::Serialize;
 use skein_api::status::PeerReclaim;
-use skein_cohort::RequestError;
 use skein_model::version::next;
 use skein_model::{HostId, RaftGroupId};
 use skein_storage::blocking;
@@ -31,45 +31,44 @@ pub(super) fn stopping() -> Failure {
 /// This bounds the delay that a transfer to the preferred leader causes for requests.
 const APPLIES_WITHIN: Duration = Duration::from_millis(500);
 
-/// Responses up to this size are sent without reserving memory.
-const SMALL_RESPONSE_BYTES: usize = 4 << 10;
-
-fn no_room() -> RequestError {
-    RequestError::overloaded("active requests have exhausted the memory budget".into())
-}
-
 fn encode(answer: &impl Serialize) -> Result<Bytes, Failure> {
     wire::encode(answer).map_err(refused)
 }
 
 impl PeerState {
+    fn register(
+        &self,
+        service: Service,
+        handler: impl Fn(Arc<PeerState>, PeerRequest) -> PeerResponse + Send + Sync + 'static,
+    ) {
+        let peer = self.weak();
+        let handler = move |request| match peer.upgrade() {
+            Some(peer) => handler(peer, request),
+            None => Box::pin(std::future::ready(Err(stopping()))),
+        };
+        self.services.register(service, Box::new(handler));
+    }
+
     /// Registers the cell's built-in services.
     pub(crate) fn register_services(&self) {
-        let register = |service, handler: fn(Arc<PeerState>, PeerRequest) -> PeerResponse| {
-            let peer = self.weak();
-            let handler = move |request| match peer.upgrade() {
-                Some(peer) => handler(peer, request),
-                None => Box::pin(std::future::ready(Err(stopping()))),
-            };
-            self.services.register(service, Box::new(handler));
-        };
-        register(Service::Rows, |peer, request| Box::pin(peer.rows(request)));
-        register(Service::Catalog, |peer, PeerRequest { from, body, deadline }| {
+        let forwarded = Arc::new(ForwardedRequests::new(&self.options.memory, 2 * self.options.queue_max));
+        self.register(Service::Rows, move |peer, request| Box::pin(peer.rows(forwarded.clone(), request)));
+        self.register(Service::Catalog, |peer, PeerRequest { from, body, deadline }| {
             Box::pin(async move { Ok(peer.catalog.answer(from, body, deadline).await) })
         });
-        register(Service::Status, |peer, _| Box::pin(async move { encode(&peer.own_report()) }));
-        register(Service::Closed, |peer, request| {
+        self.register(Service::Status, |peer, _| Box::pin(async move { encode(&peer.own_report()) }));
+        self.register(Service::Closed, |peer, request| {
             Box::pin(async move { peer.closed_times(request.body).await })
         });
-        register(Service::Reclaim, |peer, request| {
+        self.register(Service::Reclaim, |peer, request| {
             let ask = wire::decode("space reclamation request", &request.body).map_err(refused);
             Box::pin(async move { encode(&peer.reclaim_here(ask?)) })
         });
-        register(Service::ReadyToLead, |peer, request| {
+        self.register(Service::ReadyToLead, |peer, request| {
             let ask = wire::decode("leadership request", &request.body).map_err(refused);
             Box::pin(async move { encode(&peer.is_ready_to_lead(ask?).await) })
         });
-        register(Service::Recovery, |peer, request| {
+        self.register(Service::Recovery, |peer, request| {
             // A separate task completes the step even if the connection breaks.
             let step =
                 tokio::spawn(async move { peer.recovery_step(request.body).await.map_err(refused) }.boxed());
@@ -79,34 +78,13 @@ impl PeerState {
 
     async fn rows(
         self: Arc<Self>,
+        forwarded: Arc<ForwardedRequests>,
         PeerRequest { body, deadline, .. }: PeerRequest,
     ) -> Result<Bytes, Failure> {
-        let memory = &self.options.memory;
-        // Reserve memory for the request until the response is sent, as is done for client
-        // requests.
-        let permit = memory.try_reserve(0).and_then(|mut it| it.try_grow_body(body.len()).then_some(it));
-        let body = next::unwrap(&self.client.versions, body);
-        let ask: RowCall = wire::decode("row request", &body).map_err(refused)?;
+        let (bytes, body) = (body.len(), next::unwrap(&self.client.versions, body));
+        let call: RowCall = wire::decode("row request", &body).map_err(refused)?;
         drop(body);
-        let (begins, reads) = (
-            ask.request.begins(),
-            matches!(ask.request, RowRequest::Read { .. } | RowRequest::ReadInMemory { .. }),
-        );
-        let answer = match permit {
-            None if begins => Err(no_room()),
-            _ => self.router.answer(ask, deadline).await,
-        };
-        let answer = encode(&answer)?;
-        if answer.len() <= SMALL_RESPONSE_BYTES {
-            return Ok(answer);
-        }
-        match memory.try_reserve_for_answer(answer.len()) {
-            Some(permit) => Ok(permit.hold(answer)),
-            None if reads => encode(&Err::<RowResponse, _>(no_room())),
-            // Send the response anyway, because the peer that is running the scan has already
-            // reserved memory for it.
-            None => Ok(answer),
-        }
+        forwarded.answer(&self.router, call, bytes, deadline).await.map_err(refused)
     }
 
     /// Whether this peer is willing to lead, and its replica will soon have applied this many

@@ -3,8 +3,8 @@
 
 use crate::peers::{Peers, TABLE, key, soon, whole_table};
 use bytes::Bytes;
-use skein_cell::{Cell, RequestError, ScanRequest, ScanWindow, WatchEvent, WatchRequest};
-use skein_model::{Pick, Slice, TableId, TxClock};
+use skein_cell::{Cell, MemoryBudget, RequestError, ScanRequest, ScanWindow, WatchEvent, WatchRequest};
+use skein_model::{ContentType, Pick, RowOp, Slice, TableId, TxClock, Value, WriteOp};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -195,5 +195,38 @@ async fn a_watch_begins_now_or_at_any_time_that_is_kept_and_sees_only_its_range(
     assert!(matches!(cell.watch(request(Some(future)), soon()).await, Err(RequestError::FutureTime(_))));
     let other = WatchRequest { table: TableId(99), ..request(None) };
     assert!(matches!(cell.watch(other, soon()).await.unwrap().next(9, 9).await, Ok(WatchEvent::Closed(_))));
+    peers.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_watch_holds_one_large_value_however_many_cohorts_have_one() {
+    const VALUE_BYTES: usize = 600 << 10;
+    let mut peers = Peers::new();
+    peers.start_all(2).await;
+    peers.put_atlas(1, &[&[1], &[2], &[1], &[2]]).await;
+    peers.put(1, "first", "0").await;
+    let (cell, memory) = (peers.cell(1).clone(), MemoryBudget::new(64 << 20));
+    let mut watch = cell.watch(request(None), soon()).await.unwrap();
+    watch.meter().set_permit(memory.try_reserve_for_answer(0).unwrap());
+    let value =
+        |n| Value { content_type: ContentType::Other("a/b".into()), bytes: vec![n; VALUE_BYTES].into() };
+    let op = |n: u8| RowOp::new(TABLE, vec![n].into(), WriteOp::Update(value(n)));
+    let time = cell.write_ops((0..8).map(op).collect(), soon()).await.unwrap().committed().unwrap();
+    let (mut seen, mut held_max) = (BTreeMap::new(), 0);
+    loop {
+        match watch.next(100, 100 << 20).await.unwrap() {
+            WatchEvent::Rows(rows) => {
+                held_max = held_max.max(memory.used());
+                assert!(rows.len() <= 2, "one value was held, and one was read again");
+                for row in rows {
+                    assert!(row.value == Some(value(row.key[0])));
+                    assert_eq!(seen.insert(row.key[0], row.time), None);
+                }
+            }
+            WatchEvent::Closed(closed) if time <= closed => break,
+            WatchEvent::Closed(_) => assert!(seen.is_empty()),
+        }
+    }
+    assert_eq!((seen.len(), held_max), (8, VALUE_BYTES));
     peers.stop().await;
 }

@@ -41,6 +41,7 @@ impl Cohort {
         until: Instant,
     ) -> Result<Changes, RequestError> {
         let shared = &self.inner.shared;
+        locked(&shared.recent).set_share(self.inner.look_ups.bytes_per_cohort() / 4);
         let mut news = self.watch_closed();
         let mut at = at;
         let mut closing = None;

@@ -5,18 +5,21 @@
 //! budget. If the budget is exhausted, the lookup is rerun on a blocking thread with a larger
 //! budget, whose memory is first reserved in the peer's [`LookUpPool`]. If the largest budget is
 //! also exhausted, the sequencer rejects the transaction.
+//!
+//! Only the lookup shows how many index rows and events a transaction adds. Their memory is
+//! reserved afterwards, and the lookup is repeated if that takes a wait.
 
 use super::Cohort;
 use super::writes::{check_not_forgotten, latest_possible};
 use crate::leader::sequencer::{Changed, Fired, Indexed, Latest, Observed, depends_on_rows};
 use crate::replica::shared::Leadership;
 use crate::rules::error::RequestError;
-use skein_model::memory::MemoryBudget;
+use skein_model::memory::{MemoryBudget, WRITTEN_ROW_BYTES};
 use skein_model::planted::{self, Bug};
 use skein_model::system_tables::MARKERS;
 use skein_model::{
-    Budget, Cost, Expect, Marker, Origin, OverBudget, RaftGroupId, RowOp, TableState, Transaction, TxClock,
-    TxId, WriteOp, locked,
+    Budget, CellVersion, Cost, Expect, Marker, Origin, OverBudget, RaftGroupId, RowOp, TableState,
+    Transaction, TxClock, TxId, WriteOp, locked,
 };
 use skein_storage::blocking;
 use skein_storage::rows::Rows;
@@ -32,8 +35,13 @@ const TIERS: [Cost; 3] = [Cost::INLINE, Cost { work: 24 << 20, bytes: 6 << 20 },
 const ROW_WORK: usize = 512;
 /// The granularity of the memory for copies.
 const COPY_PARTS: usize = 1024;
+/// The number of index rows and events that a transaction may add without a reservation.
+const ADDED_ROWS_FREE: usize = 16;
+/// The smallest request memory for which a pool is sized, in bytes.
+const REQUEST_BYTES_MIN: usize = 64 << 20;
 
-/// The memory for slow lookups and for copies of large writes, shared by all cohorts on a peer.
+/// The memory for slow lookups, for the rows that they add, and for copies of large writes. All
+/// cohorts on a peer share it.
 #[derive(Debug)]
 pub struct LookUpPool {
     /// One permit per KiB.
@@ -41,7 +49,11 @@ pub struct LookUpPool {
     attempts: Mutex<RecentAttempts>,
     requests: MemoryBudget,
     /// One permit for each of [`COPY_PARTS`] parts of half the request memory.
-    copies: Semaphore,
+    copies: Arc<Semaphore>,
+    /// One permit per index row or event.
+    added_rows: Arc<Semaphore>,
+    /// The number of rows that would fill the request memory.
+    rows_per_budget: usize,
 }
 
 /// The costs that multi-cohort transaction attempts have incurred on this peer.
@@ -56,6 +68,39 @@ struct RecentAttempts {
 struct AttemptCosts {
     deadline: Instant,
     by_cohort: BTreeMap<RaftGroupId, Cost>,
+    added_rows: BTreeMap<RaftGroupId, usize>,
+}
+
+impl RecentAttempts {
+    /// The costs of an attempt that ends by `deadline`.
+    fn of(&mut self, attempt: (TxId, u32), deadline: Instant) -> &mut AttemptCosts {
+        let now = Instant::now();
+        if self.sweep_above < self.costs.len() {
+            self.costs.retain(|_, costs| now < costs.deadline);
+            self.sweep_above = 2 * self.costs.len();
+        }
+        let none = || AttemptCosts { deadline, by_cohort: BTreeMap::new(), added_rows: BTreeMap::new() };
+        let costs = self.costs.entry(attempt).or_insert_with(none);
+        if costs.deadline <= now {
+            *costs = none();
+        }
+        costs
+    }
+}
+
+/// Waits for permits during the first half of the time until `deadline`. A write that started any
+/// later might time out with an unknown outcome.
+async fn acquire(
+    semaphore: &Arc<Semaphore>,
+    permits: usize,
+    deadline: Instant,
+) -> Result<OwnedSemaphorePermit, RequestError> {
+    let began = Instant::now();
+    let until = began + deadline.saturating_duration_since(began) / 2;
+    match timeout_at(until, semaphore.clone().acquire_many_owned(permits as u32)).await {
+        Ok(Ok(permit)) if Instant::now() < deadline => Ok(permit),
+        _ => Err(RequestError::Waited { waited: began.elapsed(), locked: false }),
+    }
 }
 
 impl LookUpPool {
@@ -64,12 +109,21 @@ impl LookUpPool {
     pub fn new(requests: MemoryBudget) -> Arc<LookUpPool> {
         let kib = requests.limit().max(Cost::TRANSACTION.bytes + 3 * TIERS[1].bytes) >> 10;
         let memory = Arc::new(Semaphore::new(kib.min(Semaphore::MAX_PERMITS)));
+        let rows_per_budget = (requests.limit().max(REQUEST_BYTES_MIN) / WRITTEN_ROW_BYTES).min(1 << 30);
         Arc::new(LookUpPool {
             memory,
             attempts: Mutex::default(),
             requests,
-            copies: Semaphore::new(COPY_PARTS),
+            copies: Arc::new(Semaphore::new(COPY_PARTS)),
+            added_rows: Arc::new(Semaphore::new(rows_per_budget / 2)),
+            rows_per_budget,
         })
+    }
+
+    /// The size of the request memory, divided among the cohorts. Each cohort holds a reference to
+    /// the pool.
+    pub(super) fn bytes_per_cohort(self: &Arc<Self>) -> usize {
+        self.requests.limit().max(REQUEST_BYTES_MIN) / Arc::strong_count(self)
     }
 
     /// Waits for the memory that a write of `bytes` bytes needs for its log entry and its stored
@@ -79,12 +133,10 @@ impl LookUpPool {
         bytes: usize,
         deadline: Instant,
     ) -> Result<impl Send, RequestError> {
-        let (began, copies) = (Instant::now(), 2 * bytes);
+        let copies = 2 * bytes;
         let parts = copies.div_ceil((self.requests.limit() / 2 / COPY_PARTS).max(1)).min(COPY_PARTS);
-        match timeout_at(deadline, self.copies.acquire_many(parts as u32)).await {
-            Ok(Ok(permit)) => Ok((self.requests.note_copies(copies), permit)),
-            _ => Err(RequestError::Waited { waited: began.elapsed(), locked: false }),
-        }
+        let permit = acquire(&self.copies, parts, deadline).await?;
+        Ok((self.requests.note_copies(copies), permit))
     }
 
     /// Waits until enough memory for a budget is available.
@@ -93,30 +145,25 @@ impl LookUpPool {
         limit: Cost,
         deadline: Instant,
     ) -> Result<OwnedSemaphorePermit, RequestError> {
-        let began = Instant::now();
-        let reserving = self.memory.clone().acquire_many_owned((limit.bytes >> 10) as u32);
-        match timeout_at(deadline, reserving).await {
-            Ok(Ok(memory)) if Instant::now() < deadline => Ok(memory),
-            _ => Err(RequestError::Waited { waited: began.elapsed(), locked: false }),
-        }
+        acquire(&self.memory, limit.bytes >> 10, deadline).await
     }
 
     /// Records an attempt's cost in one cohort, and returns its cost in the other cohorts.
     fn record(&self, attempt: (TxId, u32), group: RaftGroupId, cost: Cost, deadline: Instant) -> Cost {
-        let (mut attempts, now) = (locked(&self.attempts), Instant::now());
-        if attempts.sweep_above < attempts.costs.len() {
-            attempts.costs.retain(|_, costs| now < costs.deadline);
-            attempts.sweep_above = 2 * attempts.costs.len();
-        }
-        let costs =
-            attempts.costs.entry(attempt).or_insert(AttemptCosts { deadline, by_cohort: BTreeMap::new() });
-        if costs.deadline <= now {
-            *costs = AttemptCosts { deadline, by_cohort: BTreeMap::new() };
-        }
+        let mut attempts = locked(&self.attempts);
+        let costs = attempts.of(attempt, deadline);
         costs.by_cohort.remove(&group);
         let others = costs.by_cohort.values().copied().fold(Cost::default(), Cost::plus);
         costs.by_cohort.insert(group, cost);
         others
+    }
+
+    /// Records the rows that an attempt adds in one cohort, and returns its total on this peer.
+    fn record_rows(&self, attempt: (TxId, u32), group: RaftGroupId, rows: usize, deadline: Instant) -> usize {
+        let mut attempts = locked(&self.attempts);
+        let costs = attempts.of(attempt, deadline);
+        costs.added_rows.insert(group, rows);
+        costs.added_rows.values().sum()
     }
 }
 
@@ -127,6 +174,8 @@ pub(super) struct Allowance {
     /// An index into [`TIERS`].
     tier: usize,
     memory: Option<OwnedSemaphorePermit>,
+    /// The reservation for the index rows and events.
+    added_rows: Option<OwnedSemaphorePermit>,
     /// The index of the operation that exhausted the largest budget, recorded so that the lookup is
     /// not run again.
     over_budget: Option<u32>,
@@ -162,6 +211,9 @@ impl Cohort {
         if let Ok(false) = looked_up {
             looked_up = Box::pin(self.look_up_slowly(request, allowance, observed, deadline)).await;
         }
+        if matches!(looked_up, Ok(true)) && !(observed.indexed.is_empty() && observed.fired.is_empty()) {
+            looked_up = Box::pin(self.reserve_added_rows(request, allowance, observed, deadline)).await;
+        }
         match looked_up {
             // Confirm leadership before returning the rejection, because a deposed leader may have
             // read stale rows.
@@ -170,6 +222,44 @@ impl Cohort {
             }
             looked_up => looked_up,
         }
+    }
+
+    /// Reserves the memory for the index rows and events in `observed`. Returns false if that took
+    /// a wait, during which the results are discarded.
+    async fn reserve_added_rows(
+        &self,
+        LookUpRequest { tx, attempt, .. }: LookUpRequest<'_>,
+        allowance: &mut Allowance,
+        observed: &mut Observed,
+        deadline: Instant,
+    ) -> Result<bool, RequestError> {
+        let (pool, rows) = (&self.inner.look_ups, observed.added_rows());
+        if rows <= ADDED_ROWS_FREE {
+            return Ok(true);
+        }
+        let total = attempt.map_or(rows, |attempt| {
+            pool.record_rows((tx.id.clone(), attempt), self.inner.id, rows, deadline)
+        });
+        let total_max = 2 * pool.rows_per_budget;
+        if total_max < total && tx.ops.iter().any(is_of_client) {
+            let detail = format!(
+                "the transaction changes more than {total_max} index entries and trigger events on one \
+                 peer; write fewer rows at a time, or increase --memory"
+            );
+            return Err(RequestError::TooLarge { detail });
+        }
+        // A transaction that needs more than there is runs alone.
+        let permits = rows.min(pool.rows_per_budget / 2);
+        allowance.added_rows.take_if(|held| held.num_permits() < permits);
+        if allowance.added_rows.is_none() {
+            allowance.added_rows = pool.added_rows.clone().try_acquire_many_owned(permits as u32).ok();
+        }
+        if allowance.added_rows.is_some() {
+            return Ok(true);
+        }
+        (*observed, allowance.memory) = (Observed::default(), None);
+        allowance.added_rows = Some(acquire(&pool.added_rows, permits, deadline).await?);
+        Ok(false)
     }
 
     /// Fills in `observed` on this thread if that is cheap, and returns whether it did so.
@@ -213,6 +303,7 @@ impl Cohort {
                 (observed.over_budget, allowance.over_budget, allowance.memory) = (Some(0), Some(0), None);
                 return Ok(true);
             }
+            let _running = self.inner.shared.lookups.begin(observed.sequence);
             let (cohort, rows, tx) = (self.clone(), rows.clone(), tx.clone());
             let (mut fresh, memory) = (std::mem::take(observed), allowance.memory.take());
             // The memory stays reserved until the work is done, even if the caller is gone.
@@ -344,6 +435,9 @@ impl<'a> LookUp<'a> {
                 }
                 observed.indexed.push(indexed);
             }
+        }
+        if !observed.fired.is_empty() && self.cohort.inner.shared.versions.has(CellVersion::V0_10) {
+            observed.complete_events(&tx.ops);
         }
         if attempt.is_some() || depends_on_rows(tx) || observed.indexed.iter().any(|it| it.old_ends.is_some())
         {

@@ -38,6 +38,8 @@ use tokio::time::Instant;
 const GRACE: Duration = Duration::from_millis(500);
 /// The maximum number of requests dequeued at a time.
 const BATCH_MAX: usize = 4096;
+/// How long an idle proposer waits before it trims the sequencer's oversized cache.
+const TRIM_AFTER: Duration = Duration::from_millis(50);
 
 /// What a request needs disk space for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -112,6 +114,22 @@ struct OwnLeadership {
 }
 
 impl OwnLeadership {
+    /// Informs the sequencer of newly applied entries, so that it can evict them. `batch` holds the
+    /// requests that are to be validated next.
+    fn follow_applied(&mut self, shared: &Shared, batch: &VecDeque<Request>) {
+        let applied = shared.applied();
+        for request in self.lock_queue.each() {
+            request.keep_current(&self.sequencer);
+        }
+        self.sequencer.applied(applied);
+        // After a full batch, more requests may be waiting, whose lookups are unknown.
+        if self.sequencer.is_oversized() && batch.len() < BATCH_MAX {
+            let parked = self.lock_queue.each().filter_map(|request| request.looked_up_after());
+            let lookups = batch.iter().filter_map(Request::looked_up_after).chain(parked);
+            self.sequencer.trim(lookups.chain(shared.lookups.oldest()).min().unwrap_or(applied));
+        }
+    }
+
     /// Whether waiting requests may have become ready since the last call.
     fn may_admit(&mut self) -> bool {
         let unlocked = self.sequencer.take_unlocked();
@@ -165,6 +183,8 @@ impl Proposer {
                     .as_ref()
                     .and_then(|leadership| leadership.lock_queue.next_deadline());
                 let (news, starts) = (self.state.news.clone(), self.state.starts.map(|(_, at)| at));
+                let oversized = self.state.leadership.as_ref().filter(|it| it.sequencer.is_oversized());
+                let trim = oversized.map(|_| Instant::now() + TRIM_AFTER);
                 tokio::select! {
                     biased;
                     changed = self.role.changed() => if changed.is_err() {
@@ -179,6 +199,9 @@ impl Proposer {
                         batch.extend(self.state.leadership.as_ref().map(|it| Request::empty_entry(it.sequencer.first())));
                     }
                     n = requests.recv_many(&mut arrived, BATCH_MAX) => if n == 0 { return },
+                    () = at(trim) => if let Some(leadership) = &mut self.state.leadership {
+                        leadership.follow_applied(&self.shared, &batch);
+                    },
                 }
                 batch.extend(arrived.drain(..));
                 if batch.is_empty() {

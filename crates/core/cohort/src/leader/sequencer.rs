@@ -8,10 +8,11 @@
 //! proposed. The store holds the applied versions, and `rows` caches the versions proposed since.
 //! Each request records the last entry that was applied *before* its lookup, and a cached version
 //! from a later entry overrides the lookup result. Versions are evicted [`MEMORY`] entries after
-//! they are applied, so a request with an older lookup must repeat the lookup.
+//! they are applied, so a request with an older lookup must repeat the lookup. Large entries are
+//! evicted as soon as no request needs them.
 
 use crate::rules::entry::{EntryBuilder, EntryLeadership, Outcome, Write};
-use crate::rules::lock_table::LockTable;
+use crate::rules::lock_table::{LockTable, shrink_if_sparse};
 use crate::rules::ownership::Ownership;
 use crate::rules::two_phase::TxState;
 use bytes::Bytes;
@@ -42,6 +43,10 @@ pub use triggers::Fired;
 
 /// The number of applied entries whose writes the sequencer remembers.
 pub const MEMORY: u64 = 64;
+/// The size above which the cache keeps only the entries that a request needs, in bytes.
+const CACHED_BYTES_MAX: usize = 128 << 10;
+/// The size of a cached version, excluding its key and value, in bytes.
+const CACHED_ROW_BYTES: usize = 256;
 
 /// The results of a request's store lookup.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -69,6 +74,11 @@ impl Observed {
     pub fn bytes(&self) -> usize {
         let values = self.changes.values().map(|it| it.bytes);
         values.chain(self.fired.iter().map(|it| it.bytes)).chain(self.indexed.iter().map(|it| it.bytes)).sum()
+    }
+
+    /// The number of index rows and events that the transaction will probably add.
+    pub(crate) fn added_rows(&self) -> usize {
+        self.fired.len() + self.indexed.iter().map(Indexed::changed_rows).sum::<usize>()
     }
 
     /// Discards the results, because the transaction has exceeded its budget at this operation.
@@ -212,6 +222,8 @@ struct Proposed {
     sequence: u64,
     rows: Vec<(TableId, Bytes)>,
     transactions: Vec<TxId>,
+    /// The approximate size of the cached state.
+    bytes: usize,
 }
 
 /// The state of a cohort's sequencer, owned by its leader.
@@ -235,6 +247,8 @@ pub struct Sequencer {
     index_keys: HashMap<(TableId, Bytes), IndexKeys>,
     transactions: HashMap<TxId, ProposedTx>,
     memory: VecDeque<Proposed>,
+    /// The total size of the entries in `memory`.
+    cached_bytes: usize,
     /// The intents as of the latest proposed entry.
     locks: LockTable,
     /// Committed transactions whose records can be removed. The next entry records the removal.
@@ -273,6 +287,7 @@ impl Sequencer {
             index_keys: HashMap::new(),
             transactions: HashMap::new(),
             memory: VecDeque::new(),
+            cached_bytes: 0,
             locks: LockTable::default(),
             settled: BTreeSet::new(),
             waiting: BTreeMap::new(),
@@ -287,22 +302,45 @@ impl Sequencer {
     /// Records that entries up to `sequence` are applied, and forgets old writes.
     pub fn applied(&mut self, sequence: u64) {
         self.applied = self.applied.max(sequence);
-        while self.memory.front().is_some_and(|p| p.sequence + MEMORY <= self.applied) {
-            let Some(old) = self.memory.pop_front() else { break };
-            for row in old.rows {
-                if self.rows.get(&row).is_some_and(|r| r.sequence == old.sequence) {
-                    self.rows.remove(&row);
-                    self.forget_results(&row);
-                }
-            }
-            for id in old.transactions {
-                let last = self.transactions.get(&id).is_some_and(|tx| tx.sequence == old.sequence);
-                if last && !self.waiting.contains_key(&id) {
-                    self.transactions.remove(&id);
-                }
-            }
-            self.forgotten = old.sequence;
+        while let Some(old) = self.memory.pop_front_if(|old| old.sequence + MEMORY <= self.applied) {
+            self.evict(old);
         }
+    }
+
+    /// Whether the cache is so large that it should be [trimmed](Sequencer::trim).
+    pub fn is_oversized(&self) -> bool {
+        CACHED_BYTES_MAX < self.cached_bytes
+    }
+
+    /// Evicts applied entries while the cache is oversized. `oldest_lookup` is the lowest
+    /// [`Observed::sequence`] among the requests to come, which then need not repeat their lookups.
+    pub fn trim(&mut self, oldest_lookup: u64) {
+        let unneeded = oldest_lookup.min(self.applied);
+        while self.is_oversized()
+            && let Some(old) = self.memory.pop_front_if(|old| old.sequence <= unneeded)
+        {
+            self.evict(old);
+        }
+        shrink_if_sparse(&mut self.rows);
+        shrink_if_sparse(&mut self.index_keys);
+        shrink_if_sparse(&mut self.values.values);
+    }
+
+    fn evict(&mut self, old: Proposed) {
+        for row in old.rows {
+            if self.rows.get(&row).is_some_and(|r| r.sequence == old.sequence) {
+                self.rows.remove(&row);
+                self.forget_results(&row);
+            }
+        }
+        for id in old.transactions {
+            let last = self.transactions.get(&id).is_some_and(|tx| tx.sequence == old.sequence);
+            if last && !self.waiting.contains_key(&id) {
+                self.transactions.remove(&id);
+            }
+        }
+        self.cached_bytes -= old.bytes;
+        self.forgotten = old.sequence;
     }
 
     /// The sequence number of the first entry in this leadership period.
@@ -404,6 +442,9 @@ impl Sequencer {
             rows.push((op.table, Bytes::copy_from_slice(&op.key)));
         }
         proposed.rows.extend_from_slice(&rows);
+        if !observed.indexed.is_empty() {
+            proposed.bytes += observed.indexed.iter().map(|indexed| indexed.bytes).sum::<usize>();
+        }
         proposed.transactions.push(tx.id.clone());
         for (row, (position, op)) in rows.into_iter().zip(written()) {
             let latest = Latest::written(time, op.op != WriteOp::Delete, &kept_ttls.info(position, op, tx));
@@ -425,6 +466,7 @@ impl Sequencer {
         // entry.
         self.forget_results(&row);
         if let Some(value) = computed {
+            self.open().1.bytes += value.bytes.len();
             self.values.insert(row.clone(), value.clone(), self.sequence, self.applied);
         }
         self.rows.entry(row).or_default().replace(latest, self.sequence, self.forgotten);
@@ -457,7 +499,9 @@ impl Sequencer {
     /// Completes the entry being built, if any, and returns its sequence number and encoded bytes.
     pub fn take(&mut self, ceiling: TxClock) -> Option<(u64, Bytes)> {
         self.say_settled();
-        let (builder, proposed) = self.building.take()?;
+        let (builder, mut proposed) = self.building.take()?;
+        proposed.bytes += proposed.rows.iter().map(|(_, key)| CACHED_ROW_BYTES + key.len()).sum::<usize>();
+        self.cached_bytes += proposed.bytes;
         let sequence = self.sequence;
         self.sequence += 1;
         self.memory.push_back(proposed);

@@ -2,8 +2,8 @@
 //! timestamp order. Watchers read changes from this buffer instead of scanning the table.
 //!
 //! The buffer holds only names and timestamps; the values are in the store. It records names only
-//! while there are watchers, and is limited to [`BYTES_MAX`] bytes. Older changes must be read from
-//! the history.
+//! while there are watchers, and is limited to [`BYTES_MAX`] bytes, or less on a peer with many
+//! cohorts. Older changes must be read from the history.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -120,6 +120,11 @@ impl Recent {
             self.on = true;
             self.floor = latest;
         }
+    }
+
+    /// Limits the buffer to this cohort's share of the peer's memory, from the next write on.
+    pub(crate) fn set_share(&mut self, bytes: usize) {
+        self.bytes_max = bytes.min(BYTES_MAX);
     }
 
     /// Whether writes are recorded. Recording stops after a long time without watchers.

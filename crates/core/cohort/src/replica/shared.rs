@@ -28,6 +28,7 @@
 use crate::replica::arrivals::Arrivals;
 use crate::replica::backlog::Backlog;
 use crate::replica::change_log::ChangeLogs;
+use crate::replica::lookups::RunningLookups;
 use crate::replica::pins::Pins;
 use crate::replica::recent::Recent;
 use crate::replica::write_pause::WritePause;
@@ -168,6 +169,7 @@ pub(crate) struct Shared {
     write_pause: Mutex<WritePause>,
     /// How long requests wait for the sequencer.
     pub(crate) backlog: Backlog,
+    pub(crate) lookups: RunningLookups,
     /// The timestamp up to which this replica can be read, under any leader.
     pub(crate) closed: Mutex<ClosedTime>,
     /// Recently written rows, for watchers. Lock order: acquire `closed` before this lock.
@@ -231,6 +233,7 @@ impl Shared {
             released: Notify::new(),
             write_pause: Mutex::new(WritePause::default()),
             backlog: Backlog::new(),
+            lookups: RunningLookups::default(),
             closed: Mutex::default(),
             recent: Mutex::default(),
             arrivals: Arrivals::default(),

@@ -109,6 +109,14 @@ struct RowLocks {
     holders: Vec<TxId>,
 }
 
+/// Frees most of the capacity that a large transaction has left behind in a map.
+pub(crate) fn shrink_if_sparse<V>(rows: &mut HashMap<Row, V>) {
+    const CAPACITY_MIN: usize = 512;
+    if CAPACITY_MIN.max(8 * rows.len()) < rows.capacity() {
+        rows.shrink_to(2 * rows.len());
+    }
+}
+
 /// Prepared transactions by ID, and their locked rows.
 #[derive(Debug, Default)]
 pub struct LockTable {
@@ -175,6 +183,7 @@ impl LockTable {
                 self.rows.remove(row);
             }
         }
+        shrink_if_sparse(&mut self.rows);
         self.tables.retain(|_, holder| holder != id);
         self.bytes -= intent.bytes;
         Some(intent)

@@ -426,7 +426,12 @@ impl<'a> ScanChunk<'a> {
                     version = Some(entry.into_version(time, &loser));
                 }
             }
-            self.yield_row(stored.slice(1..), version.unwrap_or(Version::deletion(TxClock::ZERO)));
+            let (key, version) = (stored.slice(1..), version.unwrap_or(Version::deletion(TxClock::ZERO)));
+            let is_large = version.value.as_ref().is_some_and(|value| DEFERRED_ABOVE < value.bytes.len());
+            if is_large && self.returns_values() && !(from.is_within_row() && from.key == key) {
+                return Ok(Some(ScanPosition { key, time: TxClock::MAX.prev() }));
+            }
+            self.yield_row(key, version);
         }
         Ok(None)
     }
@@ -447,7 +452,7 @@ impl<'a> ScanChunk<'a> {
             if let Some(time) = record.backed_up_at()
                 && since < time
                 && time <= until
-                && self.horizon <= record.decided_at
+                && record.lifetime().kept_from(self.horizon) <= record.decided_at
             {
                 self.yield_row(key.slice(1..), record.version_at(time));
             }

@@ -6,7 +6,8 @@
 //! exhausted, is still served, but is placed in the [`EvictablePool`]. Quotas never cover all of a
 //! port's connections, so there is always room for a new connection.
 //!
-//! A cell without users has no quotas. Nothing in this module grants a permission.
+//! A cell without users has no quotas, but the memory for grown buffers is limited there too.
+//! Nothing in this module grants a permission.
 
 use crate::config::ServerConfig;
 use crate::connection::evictable::{Class, EvictablePool, PoolKey, PoolSource};
@@ -21,7 +22,7 @@ use std::io;
 use std::sync::{Arc, Mutex};
 
 /// The memory used by a connection with minimum-size buffers.
-const CONNECTION_BYTES: usize = 16 << 10;
+pub(crate) const CONNECTION_BYTES: usize = 16 << 10;
 /// The additional charge for a connection whose I/O buffers have grown. They never shrink.
 const GROWTH_BYTES: usize = 128 << 10;
 
@@ -198,6 +199,9 @@ impl Account {
     /// Acquires any missing reservations. Returns `false` if the payer cannot cover them all.
     fn reserve(&mut self, quotas: &Quotas, port: Port) -> bool {
         match &self.payer {
+            Payer::OpenCell if self.has_grown && self.growth.is_none() => {
+                self.growth = quotas.growth.try_reserve(GROWTH_BYTES);
+            }
             Payer::OpenCell => {}
             Payer::Unauthenticated => return false,
             Payer::User(_, quota) => {
@@ -320,6 +324,10 @@ impl Connection {
             if let Some((key, _)) = account.pooled.take() {
                 locked(&quotas.pool).remove(key);
             }
+            if account.has_grown && account.growth.is_none() {
+                // Only closing the connection frees its buffers.
+                self.drain();
+            }
             return is_covered;
         }
         let [(tls, _), (head, _), (http2, _)] = account.buffers;
@@ -348,8 +356,9 @@ impl Connection {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::connection::limits::{Connections, Slot};
+    use crate::connection::limits::{Connections, Order, Slot};
     use std::net::Ipv4Addr;
+    use std::task::{Context, Waker};
 
     fn connections(connections_max: usize) -> Arc<Connections> {
         Arc::new(Connections::new(&ServerConfig { connections_max, ..ServerConfig::default() }))
@@ -403,6 +412,16 @@ mod tests {
         let open = held.iter().filter(|slot| !slot.conn.is_cut()).count();
         assert!((32 << 20..64 << 20).contains(&(open * GROWTH_BYTES)), "{open}");
         assert_eq!(held[0].conn.quotas.memory.used(), 0, "they take no memory from requests");
+    }
+
+    #[test]
+    fn without_users_a_connection_that_grows_beyond_the_budget_closes_after_its_request() {
+        let connections = connections(4096);
+        let held: Vec<Slot> = (0..1000).map(|_| open(&connections, Requester::OpenCell)).collect();
+        held.iter().for_each(|slot| slot.conn.note_growth());
+        let context = Context::from_waker(Waker::noop());
+        let count = |order| held.iter().filter(|slot| slot.conn.poll_order(&context) == order).count();
+        assert_eq!([Order::Run, Order::Drain].map(count), [512, 488]);
     }
 
     #[test]

@@ -12,6 +12,7 @@ use crate::http::request_body::{BodyLimit, RequestBody, read_body};
 use crate::http::rows::RowName;
 use crate::http::strict;
 use crate::http::value::{checked_value, content_type_of};
+use crate::state::admission::WorkKind;
 use crate::state::view::View;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -20,11 +21,13 @@ use serde::de::{Deserialize, Deserializer, IgnoredAny, MapAccess, SeqAccess, Vis
 use serde_json::value::RawValue;
 use skein_cell::blocking_if_large;
 use skein_model::limits::{BATCH_BYTES_MAX, BATCH_ETAGS_TOTAL_MAX, BATCH_OPS_MAX};
-use skein_model::{ContentType, Expect, Patch, RowOp, TableId, Ttl, TtlRule, Value, WriteOp};
+use skein_model::memory::write_weight;
+use skein_model::{ContentType, Expect, Patch, RowOp, TableId, Ttl, TtlRule, TxClock, TxId, Value, WriteOp};
 use std::borrow::Cow;
 use std::cell::RefCell;
 use std::collections::HashSet;
 use std::fmt;
+use std::pin::pin;
 
 /// Runs a batch as one transaction.
 pub(crate) async fn batch_write(
@@ -35,9 +38,28 @@ pub(crate) async fn batch_write(
     let client_id = headers.transaction_id()?;
     let condition = headers.condition_clock()?;
     headers.ttl(None, false)?;
-    let ttl = headers.expires_in();
     let limit = BodyLimit { what: "The body of a batch", bytes_max: BATCH_BYTES_MAX };
     let body = read_body(view.config(), body, limit, headers.expects_continue).await?;
+    let weight = write_weight(rows_max(&body), body.len());
+    let work = pin!(parse_and_commit(view, headers, client_id, condition, body));
+    view.work_queues().run((WorkKind::Write, weight), view.config().memory, work).await
+}
+
+/// An upper bound on the number of rows that a batch names, found without parsing it. Each row is
+/// an object with the field `table`, whose name may contain escapes.
+pub(super) fn rows_max(body: &[u8]) -> usize {
+    let count = |text: &[u8]| memchr::memmem::find_iter(body, text).take(BATCH_OPS_MAX).count();
+    blocking_if_large(body.len() / 16, || count(b"{").min(count(b"\"table\"") + count(b"\\u00")))
+}
+
+async fn parse_and_commit(
+    view: &View<'_>,
+    headers: &RequestHeaders<'_>,
+    client_id: Option<TxId>,
+    condition: Option<TxClock>,
+    body: Bytes,
+) -> HttpResult {
+    let ttl = headers.expires_in();
     let ops = match parse_with(view, &body, ttl) {
         (Err(_), Some(_)) if !table_names::sees_all(view) => return Err(view.forbidden_table()),
         // The table may have just been created on another peer.

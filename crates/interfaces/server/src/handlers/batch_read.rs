@@ -1,5 +1,6 @@
 //! `/batch-read`: a snapshot read of several rows at one timestamp.
 
+use crate::handlers::batch::rows_max;
 use crate::handlers::table_names;
 use crate::http::headers::{READ_TX_CLOCK, RequestHeaders, clip};
 use crate::http::json::{Format, push_row};
@@ -7,6 +8,7 @@ use crate::http::problem::{HttpResult, Problem};
 use crate::http::reply::{JSON, number_value, whole};
 use crate::http::request_body::{BodyLimit, RequestBody, read_body};
 use crate::http::rows::{RowName, add_headers};
+use crate::state::admission::WorkKind;
 use crate::state::view::View;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -14,13 +16,19 @@ use bytes::{BufMut, Bytes, BytesMut};
 use futures_util::stream::{self, StreamExt as _};
 use serde::Deserialize;
 use serde::de::{Deserializer, IgnoredAny, SeqAccess, Visitor};
-use skein_cell::{ScanRow, blocking_if_large};
+use skein_cell::{MemoryMeter, ReadReply, ScanRow, blocking_if_large};
+use skein_model::TxClock;
 use skein_model::limits::{BATCH_BYTES_MAX, BATCH_OPS_MAX};
 use std::fmt;
+use std::pin::pin;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 /// The number of rows read concurrently.
 const READS_AT_ONCE: usize = 16;
+/// The memory for one requested row, excluding its key and value, in bytes.
+const ROW_BYTES: usize = 256;
+/// A larger value is charged to the memory budget while it waits for the rows before it.
+const UNCOUNTED_BYTES_MAX: usize = 4 << 10;
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -92,6 +100,25 @@ pub(crate) async fn batch_read(
     let at = headers.read_clock()?;
     let limit = BodyLimit { what: "The body of a batch", bytes_max: BATCH_BYTES_MAX };
     let body = read_body(view.config(), body, limit, headers.expects_continue).await?;
+    let weight = rows_max(&body) * ROW_BYTES + 2 * body.len();
+    let work = pin!(parse_and_read(view, headers, at, body));
+    view.work_queues().run((WorkKind::Read, weight), view.config().memory, work).await
+}
+
+/// Charges a large value to the meter. Returns `None` if it does not fit.
+fn counted(meter: &MemoryMeter, mut reply: ReadReply) -> Option<ReadReply> {
+    if let Some(value) = reply.value.as_mut().filter(|value| UNCOUNTED_BYTES_MAX < value.bytes.len()) {
+        value.bytes = meter.count(std::mem::take(&mut value.bytes))?;
+    }
+    Some(reply)
+}
+
+async fn parse_and_read(
+    view: &View<'_>,
+    headers: &RequestHeaders<'_>,
+    at: Option<TxClock>,
+    body: Bytes,
+) -> HttpResult {
     let wanted = blocking_if_large(body.len(), || parse_rows(&body))?;
     let mut rows = Vec::with_capacity(wanted.len());
     for row in &wanted {
@@ -110,8 +137,10 @@ pub(crate) async fn batch_read(
         Some(at) => at,
         None => view.present_of(&rows).await?,
     };
-    let mut permit =
-        view.config().memory.try_reserve_for_answer(0).ok_or_else(Problem::no_memory_for_answer)?;
+    let meter = &MemoryMeter::default();
+    meter.set_permit(
+        view.config().memory.try_reserve_for_answer(0).ok_or_else(Problem::no_memory_for_answer)?,
+    );
     let authors = view.authors();
     let mut out = BytesMut::from(&b"["[..]);
     let keys: Vec<Bytes> = rows.iter().map(|(_, key)| key.clone()).collect();
@@ -124,7 +153,7 @@ pub(crate) async fn batch_read(
     let reads = rows.into_iter().map(|(table, key)| async move {
         count(0)?;
         let reply = view.read_row(table, key, Some(at), true).await?;
-        count(reply.value.as_ref().map_or(0, |value| value.bytes.len())).map(|()| reply)
+        count(reply.value.as_ref().map_or(0, |value| value.bytes.len())).map(|()| counted(meter, reply))
     });
     let mut replies = stream::iter(reads).buffered(READS_AT_ONCE).zip(stream::iter(keys));
     while let Some((reply, key)) = replies.next().await {
@@ -134,15 +163,17 @@ pub(crate) async fn batch_read(
         if out.len() != 1 {
             out.extend_from_slice(b",\n");
         }
-        match reply.value {
-            None => out.extend_from_slice(b"null"),
-            Some(value) => {
-                let row = ScanRow { key, time: reply.time, value: Some(value), info: reply.info };
+        let is_counted = reply.is_some();
+        match reply {
+            Some(ReadReply { time, value: Some(value), info, .. }) => {
+                let row = ScanRow { key, time, value: Some(value), info };
                 authors.name(&row.info, |author| push_row(&mut out, &row, author, Some(Format::Array), None));
             }
+            _ => out.extend_from_slice(b"null"),
         }
-        if !permit.try_cover(out.len()) {
-            drop((out, permit));
+        if !is_counted || !meter.try_reserve(out.len()) {
+            drop(out);
+            meter.try_reserve(0);
             // Finish the remaining reads first. If the values also exceed the batch size limit,
             // report that error instead, because a retry cannot succeed.
             while replies.next().await.map(|(reply, _)| reply).transpose()?.is_some() {}
@@ -150,7 +181,7 @@ pub(crate) async fn batch_read(
         }
     }
     out.put_u8(b']');
-    let mut response = whole(JSON, permit.hold(out.freeze()));
+    let mut response = whole(JSON, meter.clone().hold(out.freeze()));
     response.headers_mut().insert(&READ_TX_CLOCK, number_value(at.0));
     add_headers(&mut response, more);
     Ok(response)

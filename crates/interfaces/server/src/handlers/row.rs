@@ -13,6 +13,7 @@ use crate::http::request_body::{BodyLimit, RequestBody, read_body};
 use crate::http::route::Verb;
 use crate::http::rows::{GeoHeaders, RowName, WriteOptions, add_headers};
 use crate::http::value::{JSON_VALUE, checked_value, content_type, counted, put_value};
+use crate::state::admission::WorkKind;
 use crate::state::extensions::{FoundValue, ValueRequest};
 use crate::state::view::View;
 use bytes::Bytes;
@@ -20,12 +21,14 @@ use futures_util::future::BoxFuture;
 use http::header::{CACHE_CONTROL, DATE, ETAG, HeaderMap, HeaderValue, VARY};
 use http::{Response, StatusCode};
 use http_body::Body as _;
-use skein_cell::{ReadReply, TxOutcome, blocking_if_large};
+use skein_cell::{ReadReply, TxOutcome, WorkQueue, blocking_if_large};
 use skein_model::access::{Action, TableRef};
 use skein_model::limits::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
+use skein_model::memory::write_weight;
 use skein_model::{
     ContentType, Expect, Patch, PatchFault, Refusal, RowOp, Transaction, TxClock, TxId, Value, WriteOp,
 };
+use std::pin::pin;
 use std::slice;
 
 impl RowName {
@@ -217,7 +220,7 @@ impl WriteOptions {
     ) -> BoxFuture<'a, HttpResult> {
         let op = if self.creates { WriteOp::Create(value) } else { WriteOp::Update(value) };
         let (id, condition, ops) = self.into_parts(row, op);
-        Box::pin(commit(view, headers, id, condition, (ops, hidden), slice::from_ref(row)))
+        commit_row(view, headers, (id, condition), (ops, hidden), row)
     }
 
     fn into_parts(self, row: &RowName, op: WriteOp) -> (Option<TxId>, Option<TxClock>, Vec<RowOp>) {
@@ -273,7 +276,43 @@ pub(crate) async fn write(
         if options.creates { WriteOp::Create(value) } else { WriteOp::Update(value) }
     };
     let (id, condition, ops) = options.into_parts(&row, op);
+    if is_heavy(&ops[0]) {
+        return commit_row(view, headers, (id, condition), (ops, Vec::new()), &row).await;
+    }
     commit(view, headers, id, condition, (ops, Vec::new()), &[row]).await
+}
+
+fn weight_of(op: &RowOp) -> usize {
+    let bytes = match &op.op {
+        WriteOp::Create(value) | WriteOp::Update(value) => value.bytes.len(),
+        WriteOp::Change(patch) => patch.len(),
+        WriteOp::Delete | WriteOp::Hold => 0,
+    };
+    write_weight(1, bytes)
+}
+
+fn is_heavy(op: &RowOp) -> bool {
+    WorkQueue::LIGHT_BYTES_MAX < weight_of(op)
+}
+
+/// Like [`commit`], for one row. A heavy write waits for admission first.
+fn commit_row<'a>(
+    view: &'a View<'a>,
+    headers: &'a RequestHeaders<'a>,
+    (id, condition): (Option<TxId>, Option<TxClock>),
+    (ops, hidden): (Vec<RowOp>, Vec<RowOp>),
+    row: &'a RowName,
+) -> BoxFuture<'a, HttpResult> {
+    Box::pin(async move {
+        let weight = is_heavy(&ops[0]).then(|| weight_of(&ops[0]));
+        let work = pin!(commit(view, headers, id, condition, (ops, hidden), slice::from_ref(row)));
+        match weight {
+            Some(weight) => {
+                view.work_queues().run((WorkKind::Write, weight), view.config().memory, work).await
+            }
+            None => work.await,
+        }
+    })
 }
 
 /// Handles a partial write, in which the body is not the complete new value.
@@ -319,7 +358,7 @@ pub async fn change(
         _ => headers.prefers("return=representation").then(String::new),
     };
     let (id, condition, ops) = options.into_parts(&row, WriteOp::Change(patch));
-    let written = commit(view, headers, id, condition, (ops, Vec::new()), slice::from_ref(&row)).await?;
+    let written = commit_row(view, headers, (id, condition), (ops, Vec::new()), &row).await?;
     match shown {
         Some(member) => Box::pin(show(view, row, &member, written)).await,
         None => Ok(written),
@@ -512,7 +551,9 @@ fn unmet(expect: &[Expect], condition: Option<TxClock>, latest: TxClock) -> Stri
             | Expect::Precedes(_)
             | Expect::Reserved(_)
             | Expect::StandsFor(_)
-            | Expect::NoTriggers,
+            | Expect::CausedBy(_)
+            | Expect::NoTriggers
+            | Expect::Upkeep,
         )
         | None => format!(
             "does not meet the conditions of the request; its latest version is {latest}. Nothing was written. {AGAIN}"

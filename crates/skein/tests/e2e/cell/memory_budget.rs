@@ -1,14 +1,53 @@
-//! Tests peak resident memory with the minimum `--memory` setting.
+//! Tests peak resident memory with small `--memory` settings.
 
 use super::backups::{back_up, ends, path, solo};
 use crate::support::peers::Ground;
 use crate::support::wire::ask;
 use crate::support::{noise, within};
+use std::collections::BTreeSet;
 
 const MIB: u64 = 1 << 20;
 /// The memory used by the executable code of a release build. The additional code in a debug build
 /// is excluded from the measurement.
 const PROGRAM_BYTES: u64 = 32 * MIB;
+
+/// A batch that writes `rows` rows of the table `t`.
+fn batch(prefix: usize, rows: usize, value: &str) -> String {
+    let put = |row| format!(r#"{{"table":"t","key":"{prefix}-{row}","op":"put","value":{value}}}"#);
+    format!("[{}]", (0..rows).map(put).collect::<Vec<_>>().join(","))
+}
+
+#[test]
+fn a_batch_whose_index_entries_exceed_the_budget_is_rejected() {
+    let ground = Ground::new();
+    let peer = solo(&path(&ground, "db"), &["--memory", "128MiB", "--request-timeout", "60s"]);
+    peer.command(&["table", "create", "t", "--index", "tags"]);
+    let value = format!(r#"{{"tags":{:?}}}"#, Vec::from_iter(0..1000));
+    let write = |rows| ask(&peer.server.http, "POST", "/batch-write", &[], batch(0, rows, &value).as_bytes());
+    let rejected = write(175);
+    assert!(rejected.status == 413 && rejected.text().contains("--memory"), "{rejected:?}");
+    assert_eq!(write(2).status, 200);
+}
+
+#[test]
+#[ignore = "uses much CPU time; .ci/long includes it"]
+fn a_flood_of_batches_stays_within_the_budget_and_no_outcome_is_unknown() {
+    let ground = Ground::new();
+    let peer = solo(&path(&ground, "db"), &["--memory", "256MiB"]);
+    peer.command(&["table", "create", "t"]);
+    let (server, http) = (&peer.server, &peer.server.http);
+    let client = |number| {
+        let body = batch(number, 10_000, "1");
+        [(); 3].map(|()| ask(http, "POST", "/batch-write", &[], body.as_bytes()).status)
+    };
+    let statuses: BTreeSet<_> = std::thread::scope(|scope| {
+        let clients: Vec<_> = (0..64).map(|number| scope.spawn(move || client(number))).collect();
+        clients.into_iter().flat_map(|client| client.join().unwrap()).collect()
+    });
+    assert!(statuses.contains(&200) && statuses.is_subset(&[200, 503].into()), "{statuses:?}");
+    let peak = server.peak_bytes() - server.program_bytes().saturating_sub(PROGRAM_BYTES);
+    assert!(peak <= 256 * MIB, "the peak is {} MiB", peak / MIB);
+}
 
 #[test]
 #[ignore = "uses much CPU time; .ci/long includes it"]

@@ -50,8 +50,16 @@ impl MemoryMeter {
     /// Wraps `bytes` so that they are charged to the meter until dropped. Returns `None` if they
     /// would exceed the memory budget.
     pub fn count(&self, bytes: Bytes) -> Option<Bytes> {
+        self.count_within(bytes, usize::MAX)
+    }
+
+    /// Like [`MemoryMeter::count`], but also fails if other buffers are charged, and the total
+    /// would exceed `total_max`.
+    pub(crate) fn count_within(&self, bytes: Bytes, total_max: usize) -> Option<Bytes> {
         let state = &mut *locked(&self.0);
-        let fits = state.try_cover(state.counted_bytes + bytes.len(), state.reserved_bytes);
+        let total = state.counted_bytes + bytes.len();
+        let fits =
+            (state.counted_bytes == 0 || total <= total_max) && state.try_cover(total, state.reserved_bytes);
         fits.then(|| Bytes::from_owner(CountedBytes { bytes, meter: self.clone() }))
     }
 

@@ -27,8 +27,8 @@ use tokio::time::Instant;
 /// The timeout doubles each time a host fails to respond, so that a slow leader eventually gets
 /// enough time.
 const TIMEOUT_MIN: Duration = Duration::from_millis(1500);
-/// The additional time for each whole MiB that a request writes. Resending a large write while it
-/// is still in progress would multiply its use of memory and bandwidth.
+/// The additional time for each whole MiB of [`RoutedRequest::bytes`]. Resending a large write
+/// while it is still in progress would multiply its use of memory and bandwidth.
 const TIMEOUT_PER_MIB: Duration = Duration::from_millis(250);
 /// The initial pause after all hosts have been tried without success. It doubles each time.
 const PAUSE_MIN: Duration = Duration::from_millis(10);
@@ -80,7 +80,7 @@ pub(crate) struct RoutedRequest<'a> {
     pub(crate) hosts: &'a [HostId],
     /// The transaction ID, if any. When set, an ambiguous result is reported as an unknown outcome.
     pub(crate) id: Option<&'a TxId>,
-    /// The size of the values that the request writes, in bytes.
+    /// The memory that the request needs on the leader, in bytes.
     pub(crate) bytes: usize,
     /// When to give up.
     pub(crate) deadline: Instant,
@@ -191,6 +191,12 @@ impl Leaders {
                 Ok(Attempt::Done(response)) => {
                     self.learn(group, host);
                     return Ok(response);
+                }
+                // Only the leader can tell what became of the earlier attempt, so keep asking.
+                Ok(Attempt::Final(error @ RequestError::Overloaded { .. }))
+                    if id.is_some() && heard.ambiguous.is_some() =>
+                {
+                    heard.busy = Some(error);
                 }
                 Ok(Attempt::Final(error)) => return Err(heard.at_the_end(error, id)),
                 Ok(Attempt::Elsewhere(hint)) => {

@@ -218,8 +218,8 @@ impl Router {
             (matches!(request, RowRequest::WriteInMemory(_)), &AtomicBool::new(ambiguous.is_some()));
         let news = || self.replica(place.group).map(|replica| replica.leader());
         let bytes = match request {
-            RowRequest::Write(tx) => tx.value_bytes(),
-            RowRequest::Begin { begin, .. } => begin.tx.value_bytes(),
+            RowRequest::Write(tx) => tx.weight() / 2,
+            RowRequest::Begin { begin, .. } => begin.tx.weight() / 2,
             _ => 0,
         };
         let routed = RoutedRequest {
@@ -359,9 +359,9 @@ impl Router {
         }
     }
 
-    /// This peer's current version of the users and permissions.
+    /// This peer's current version of the users, permissions and table names.
     fn access(&self) -> u64 {
-        self.catalog.borrow().access.version()
+        self.catalog.borrow().authority_version()
     }
 
     /// This peer's replica of a group.
@@ -443,6 +443,10 @@ async fn execute(
             RowResponse::Noted
         }
         RowRequest::Tables(at, slice) => RowResponse::Tables(cohort.tables_at(at, slice, deadline).await?),
+        RowRequest::Horizon(table, slice) => {
+            let (oldest, purged) = cohort.horizon_of(table, slice, deadline).await?;
+            RowResponse::Horizon(oldest, purged)
+        }
         RowRequest::Cut(ask) => RowResponse::Cut(cohort.cut(ask, deadline).await?),
         RowRequest::Promise(at, about) => RowResponse::Promised(cohort.promise(at, about, deadline).await?),
         RowRequest::Chunk { spec, position, rows, bytes } => {

@@ -2,7 +2,7 @@
 //! applied.
 
 use super::report::Report;
-use super::request::{Command, Request, Rise, rows_of};
+use super::request::{Command, Request, Rise, SpaceNeeded, rows_of};
 use super::{OwnLeadership, Proposer};
 use crate::leader::lock_queue::{self, LockQueue};
 use crate::leader::sequencer::{OwnershipCommand, Sequencer, Verdict};
@@ -51,11 +51,7 @@ impl Proposer {
         // Take the leadership state while building the entry, so that no other code can end the
         // leadership.
         let Some(mut leadership) = self.state.leadership.take() else { return };
-        let applied = self.shared.applied();
-        for request in leadership.lock_queue.each() {
-            request.keep_current(&leadership.sequencer);
-        }
-        leadership.sequencer.applied(applied);
+        leadership.follow_applied(&self.shared, batch);
         let mut building = Building {
             now: Instant::now(),
             waiters: Vec::new(),
@@ -258,14 +254,15 @@ impl Proposer {
         }
     }
 
-    /// Reserves a request's `bytes` on the drive, in the store and in the log. If the request may
-    /// use the disk reserve, only log space is required.
+    /// Reserves a request's `bytes` on the drive, in the store and in the log, as far as it needs
+    /// space there.
     fn hold(&self, request: &Request, bytes: usize) -> Result<Reservation, RequestError> {
-        if request.may_use_reserve() {
-            return self.log.hold(bytes as u64).map_err(RequestError::from);
-        }
-        if let Some(space_use) = request.space_use() {
-            (self.room)(space_use).map_err(|detail| RequestError::Full { detail })?;
+        match request.space_needed() {
+            SpaceNeeded::Log => return self.log.hold(bytes as u64).map_err(RequestError::from),
+            SpaceNeeded::Store => {}
+            SpaceNeeded::Drive(space_use) => {
+                (self.room)(space_use).map_err(|detail| RequestError::Full { detail })?;
+            }
         }
         if let Some(detail) = self.shared.store_full() {
             probe::reached(Probe::StoreFull);

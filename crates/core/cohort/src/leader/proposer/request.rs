@@ -201,6 +201,17 @@ impl Request {
         }
     }
 
+    /// The last entry that was applied before the request's lookup, if it made one.
+    pub(super) fn looked_up_after(&self) -> Option<u64> {
+        match &self.command {
+            Command::Write { observed, .. }
+            | Command::Begin { observed, .. }
+            | Command::Ask { observed, .. }
+            | Command::ExtendTtl { observed, .. } => Some(observed.sequence),
+            Command::Settled { .. } | Command::Raise(_) | Command::Ownership(_) => None,
+        }
+    }
+
     /// Whether the request locks its rows when it is validated.
     pub(super) fn locks(&self) -> bool {
         matches!(self.command, Command::Begin { .. })
@@ -219,45 +230,48 @@ impl Request {
         }
     }
 
-    /// Whether the request may use the reserved disk space. Such a request is small, and either
-    /// ends a transaction that may have locked rows, or may free space, as a table event does.
-    /// A cohort's first clock ceiling also qualifies.
-    pub(super) fn may_use_reserve(&self) -> bool {
-        self.unlocks()
-            || matches!(self.command, Command::Raise(Rise { may_use_reserve: true, .. }))
-            || self.transaction().is_some_and(|tx| tx.ops.last().is_some_and(|op| op.table == MARKERS))
-    }
-
-    /// What the request needs disk space for. `None` for the clock ceiling and the horizons: time
-    /// advances while the log and the store accept entries, or expired rows would stay visible.
-    pub(super) fn space_use(&self) -> Option<SpaceUse> {
-        // Deleting a range or emptying a table also writes a small record.
+    /// The disk space that must be free for the request.
+    pub(super) fn space_needed(&self) -> SpaceNeeded {
+        // Deleting a range also writes a small record.
         let adds_nothing = |op: &RowOp| {
             matches!(op.op, WriteOp::Delete | WriteOp::Hold) || [BULK_DELETIONS, MARKERS].contains(&op.table)
         };
-        let is_upkeep = match &self.command {
-            Command::Raise(_) => return None,
-            Command::ExtendTtl { .. } => true,
-            _ => self.transaction().is_some_and(|tx| tx.ops.iter().all(adds_nothing)),
+        let of_transaction = |tx: &Transaction| match tx.ops.last() {
+            Some(op) if op.table == MARKERS => SpaceNeeded::Log,
+            _ if tx.ops.iter().all(adds_nothing) || tx.ops[0].expect.contains(&Expect::Upkeep) => {
+                SpaceNeeded::Drive(SpaceUse::Upkeep)
+            }
+            _ => SpaceNeeded::Drive(SpaceUse::NewData),
         };
-        Some(if is_upkeep { SpaceUse::Upkeep } else { SpaceUse::NewData })
-    }
-
-    /// Whether the request ends or decides a transaction that may have locked rows.
-    pub(super) fn unlocks(&self) -> bool {
         match &self.command {
-            // Exclude a `Decide` request without an owner, because its transaction is not known to
-            // have locked any rows.
-            Command::Ask { asked, .. } => asked.question != TxRequest::Decide { owner: None },
-            Command::Settled { .. } => true,
-            Command::Ownership(OwnershipCommand::Open { .. }) => true,
-            Command::Write { .. }
-            | Command::Begin { .. }
-            | Command::ExtendTtl { .. }
-            | Command::Raise(_)
-            | Command::Ownership(_) => false,
+            Command::Write { tx, .. } => of_transaction(tx),
+            Command::Begin { begin, .. } => of_transaction(&begin.tx),
+            Command::ExtendTtl { .. } => SpaceNeeded::Drive(SpaceUse::Upkeep),
+            // Without an owner, the transaction is not known to have locked any rows.
+            Command::Ask { asked: TxQuery { question: TxRequest::Decide { owner: None }, .. }, .. } => {
+                SpaceNeeded::Drive(SpaceUse::NewData)
+            }
+            Command::Ask { .. }
+            | Command::Settled { .. }
+            | Command::Ownership(OwnershipCommand::Open { .. })
+            | Command::Raise(Rise { may_use_reserve: true, .. }) => SpaceNeeded::Log,
+            Command::Raise(_) => SpaceNeeded::Store,
+            Command::Ownership(_) => SpaceNeeded::Drive(SpaceUse::NewData),
         }
     }
+}
+
+/// Where a request needs free space. Each variant includes the ones before it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum SpaceNeeded {
+    /// Only in the log. The request is small, and ends a transaction that may have locked rows, may
+    /// free space as a table event does, or sets a cohort's first clock ceiling.
+    Log,
+    /// In the store. Time advances while the log and the store accept entries, or expired rows
+    /// would stay visible.
+    Store,
+    /// On the drive, for this purpose.
+    Drive(SpaceUse),
 }
 
 /// The rows of a transaction, each with a flag that is set if the row is written.

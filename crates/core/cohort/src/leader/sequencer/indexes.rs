@@ -95,6 +95,16 @@ impl Indexed {
         budget.allocate(bytes)?;
         Ok(Ok(Indexed { position, state, old, old_ends, new, computed, bytes }))
     }
+
+    /// The number of index rows that the operation writes or deletes, if its lookup is current.
+    pub(super) fn changed_rows(&self) -> usize {
+        let changed = |(old, new): (&Vec<IndexKey>, &Vec<IndexKey>)| {
+            let common = old.iter().filter(|index_key| new.binary_search(index_key).is_ok()).count();
+            old.len() + new.len() - 2 * common
+        };
+        let results = self.new.iter().chain(self.computed.iter().map(|(_, index_keys)| index_keys));
+        results.flatten().map(|new| self.old.iter().zip(new).map(changed).sum::<usize>()).max().unwrap_or(0)
+    }
 }
 
 /// The maximum size of an index row in an entry, given the combined size of its index key and row

@@ -280,6 +280,24 @@ fn a_look_up_older_than_the_memory_is_done_again() {
 }
 
 #[test]
+fn a_large_entry_is_evicted_once_it_is_applied_and_no_lookup_needs_it() {
+    let mut b = Bench::new();
+    let batch = b.tx((0..2000).map(|key| row(&key.to_string(), WriteOp::Update(value("1")))).collect());
+    b.write(&batch, &Observed::default());
+    b.take();
+    let create = b.tx(vec![row("7", WriteOp::Create(value("2")))]);
+    let old = Observed { sequence: 0, rows: vec![Latest::default()], ..Observed::default() };
+    for (applied, oldest_lookup) in [(0, u64::MAX), (1, 0)] {
+        b.sequencer.applied(applied);
+        b.sequencer.trim(oldest_lookup);
+        assert_eq!(refused(&b.write(&create, &old)), Refusal::Collision { op: 0 });
+    }
+    b.sequencer.trim(1);
+    assert_eq!((b.sequencer.is_oversized(), b.sequencer.rows.capacity()), (false, 0));
+    assert_eq!(b.write(&create, &old), Verdict::Reread);
+}
+
+#[test]
 fn expectations_are_judged_with_the_conditions() {
     let mut b = Bench::new();
     let mut tx = b.tx(vec![row("a", WriteOp::Update(value("1")))]);

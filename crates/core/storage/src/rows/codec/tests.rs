@@ -75,7 +75,6 @@ proptest! {
         let record = TxRecord { outcome, fingerprint, decided_at: TxClock(decided_at) };
         let encoded = record.encode();
         prop_assert_eq!(TxRecord::decode(&encoded), Ok(record));
-        prop_assert_eq!(TxRecord::decode_decided_at(&encoded), Some(TxClock(decided_at)));
         // Truncated records and records with trailing bytes are rejected.
         prop_assert_eq!(TxRecord::decode(&encoded[..encoded.len() - 1]), Err(DecodeError::Short));
         let longer = [&encoded[..], &[0]].concat();

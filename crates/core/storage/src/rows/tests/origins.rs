@@ -8,6 +8,10 @@ const SITE: SiteId = SiteId(5);
 
 /// Scans the index after an origin timestamp.
 fn scan_index(rows: &Rows, after: u64) -> Result<Vec<ScanRow>, RowsError> {
+    Ok(index_chunks(rows, after, ChunkBudget { rows: 1, bytes: 1 })?.concat())
+}
+
+fn index_chunks(rows: &Rows, after: u64, budget: ChunkBudget) -> Result<Vec<Vec<ScanRow>>, RowsError> {
     let window = Window { pick: Pick::Between, since: TxClock(after), until: TxClock(100) };
     let end = Some(IndexEntry::first_after(SITE, window.until));
     let spec = ScanSpec {
@@ -22,8 +26,9 @@ fn scan_index(rows: &Rows, after: u64) -> Result<Vec<ScanRow>, RowsError> {
         Some(ScanPosition { key: IndexEntry::first_after(SITE, window.since), time: TxClock::MAX });
     let mut found = Vec::new();
     while let Some(position) = from {
-        let budget = ChunkBudget { rows: 1, bytes: 1 };
-        from = rows.scan_chunk(&spec, &position, budget, &mut |row| found.push(row))?;
+        let mut chunk = Vec::new();
+        from = rows.scan_chunk(&spec, &position, budget, &mut |row| chunk.push(row))?;
+        found.push(chunk);
     }
     Ok(found)
 }
@@ -32,6 +37,22 @@ fn scan_index(rows: &Rows, after: u64) -> Result<Vec<ScanRow>, RowsError> {
 fn indexed(rows: &Rows, after: u64) -> Result<Vec<(Vec<u8>, u64)>, RowsError> {
     let summary = |row: ScanRow| (IndexEntry::decode(&row.key).unwrap().key.to_vec(), row.time.0);
     Ok(scan_index(rows, after)?.into_iter().map(summary).collect())
+}
+
+#[test]
+fn a_chunk_of_the_index_ends_before_a_large_value() {
+    let rows = Rows::open(Arc::new(MemEngine::new())).unwrap();
+    let (values, mut changes) = ([192, 1, 192, 1].map(value), Changes::at(1, Bytes::new()));
+    let info = VersionInfo { origin: Some(Origin::here(SITE)), ..VersionInfo::default() };
+    for (time, value) in (10..).zip(&values) {
+        changes
+            .versions
+            .push((TxClock(time), Write { table: TABLES[1], key: b"a", value: Some(value), info }));
+    }
+    rows.apply(changes).unwrap();
+    let chunks = index_chunks(&rows, 0, ChunkBudget { rows: 100, bytes: 10 << 20 }).unwrap();
+    let times = |chunk: &Vec<ScanRow>| chunk.iter().map(|row| row.time.0).collect::<Vec<_>>();
+    assert_eq!(chunks.iter().map(times).collect::<Vec<_>>(), [vec![], vec![10, 11], vec![12, 13]]);
 }
 
 #[test]

@@ -55,6 +55,19 @@ async fn a_hint_is_followed_also_to_a_host_that_the_atlas_does_not_name_and_reme
 }
 
 #[tokio::test(start_paused = true)]
+async fn overload_ends_a_write_only_if_no_attempt_may_have_run() {
+    let (leaders, id) = (Leaders::new(1), id());
+    let reply = |_, turn| match turn {
+        0 => Attempt::Ambiguous("no response".into()),
+        1 => Attempt::Final(RequestError::overloaded("busy".into())),
+        _ => Attempt::Done("committed"),
+    };
+    assert_eq!(run(&leaders, request(Some(&id), 5), reply).await.0, Ok("committed"));
+    let (response, _) = run(&leaders, request(Some(&id), 5), |host, turn| reply(host, turn + 1)).await;
+    assert_matches!(response, Err(RequestError::Overloaded { .. }));
+}
+
+#[tokio::test(start_paused = true)]
 async fn during_an_election_all_peers_are_asked_again_and_again_until_one_leads() {
     let leaders = Leaders::new(1);
     let started = Instant::now();

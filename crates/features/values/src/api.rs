@@ -10,7 +10,7 @@ mod splice;
 
 pub use permissions::restore_chunk;
 
-use crate::Upload;
+use crate::{Upload, Values};
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, join};
 use http::Response;
@@ -143,7 +143,26 @@ pub(crate) async fn put(
     let (upload, stored) = receive_large(view, &row, first, &mut pieces).await?;
     let options = standing_for(options, &row, (stored, &*media_type));
     let value = LargeManifest(vec![stored.extent(&upload)]).into_value(media_type);
+    check_indexable(view, &row, &value).await?;
     options.commit(view, headers, &row, value, vec![upload.closing()]).await
+}
+
+/// Rejects a large value that the table's indexes would miss.
+async fn check_indexable(view: &View<'_>, row: &RowName, value: &Value) -> HttpResult<()> {
+    if view.schema().configs().get(&row.table).is_none_or(|config| config.indexes.is_empty()) {
+        return Ok(());
+    }
+    let values = Values::new(view.cell()?);
+    if !Box::pin(values.is_large_json((row.table, &row.key), value, values.current_time())).await? {
+        return Ok(());
+    }
+    let detail = format!(
+        "The value for the row {} is JSON, which a table with indexes limits to {VALUE_BYTES_MAX} bytes, \
+         whatever its media type. Nothing was written. Split the value, or store it in a table without \
+         indexes.",
+        row.display(view)
+    );
+    Err(Problem::new(Kind::TooLarge, detail).member("limit", VALUE_BYTES_MAX as u64))
 }
 
 /// Returns the whole body if it fits in a row. Otherwise, the error holds the bytes read so far.

@@ -1,6 +1,7 @@
 //! Queries by secondary index, and the state of each index.
 
 pub(crate) mod build;
+mod large_json;
 pub(crate) mod state;
 
 use crate::handle::Values;

@@ -3,7 +3,9 @@
 //! A *session* is a hidden row that holds the first request's options and the size uploaded so far.
 //! It is updated atomically with each chunk, and with the final write to the target row.
 
-use super::{StoredBytes, check_early, permissions, repeated, standing_for, store, too_large};
+use super::{
+    StoredBytes, check_early, check_indexable, permissions, repeated, standing_for, store, too_large,
+};
 use crate::Upload;
 use bytes::Bytes;
 use http::header::{CACHE_CONTROL, HeaderName, HeaderValue, LOCATION};
@@ -197,6 +199,7 @@ impl<'a> Resumed<'a> {
         let mut response = empty(StatusCode::NO_CONTENT);
         if is_last {
             let value = self.value_of(&session, &upload).await?;
+            check_indexable(self.view, &self.row, &value).await?;
             (session.upload, session.length) = (None, Some(session.stored.size));
             let hidden = vec![upload.closing(), upload.session(&self.name, Some(session.value()))];
             response =

@@ -7,8 +7,8 @@
 use super::download::manifest_of;
 use super::ranges;
 use super::{
-    Received, StoredBytes, check_early, permissions, receive_large, receive_small, repeated, standing_for,
-    store, too_large,
+    Received, StoredBytes, check_early, check_indexable, permissions, receive_large, receive_small, repeated,
+    standing_for, store, too_large,
 };
 use crate::Upload;
 use bytes::Bytes;
@@ -124,6 +124,7 @@ pub(crate) async fn splice(
             .map_or(media_type.clone(), |it| it.content_type.name().into());
         let pieces = pieces_of(view, &row, &old, range, &received).await?;
         let (value, uploads) = assemble(view, &row, pieces, media_type).await?;
+        check_indexable(view, &row, &value).await?;
         let own = if let Received::Stored(upload, _) = &received { Some(&**upload) } else { None };
         let closings = uploads.iter().chain(own).map(Upload::closing).collect();
         let mut guarded = options.clone();

@@ -245,10 +245,17 @@ impl Values {
                 ..ScanRequest::keys(table, build.next.clone(), None)
             };
             let mut scan = self.scan(request, step_deadline()).await?;
+            let at = scan.until();
             build.blocker = Blocker::None;
             while let rows @ [_, ..] = &scan.next(ROWS_AT_ONCE, BYTES_AT_ONCE).await?[..] {
                 let (mut keys, mut bytes) = (Vec::new(), 0);
                 for row in rows {
+                    if let Some(value) = &row.value
+                        && self.is_large_json((table, &row.key), value, at).await?
+                    {
+                        build.blocker = Blocker::WrongMediaType(row.key.clone());
+                        break;
+                    }
                     let size = row.value.as_ref().map_or(0, |value| value.bytes.len());
                     let index_keys = match blocking_if_large(size, || {
                         index_keys_of(index, &row.key, row.value.as_ref())

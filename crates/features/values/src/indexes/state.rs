@@ -39,7 +39,8 @@ pub(crate) enum Blocker {
     #[default]
     None,
     TooManyElements(Bytes),
-    /// The value is JSON but has a non-JSON media type, so it would bypass a unique index.
+    /// The value is JSON but has a non-JSON media type, so it would bypass a unique index or, if
+    /// it is large, any index.
     WrongMediaType(Bytes),
 }
 
@@ -70,8 +71,8 @@ impl IndexState {
             }
             IndexState::Building(IndexBuild { blocker: Blocker::WrongMediaType(key), .. }) => {
                 format!(
-                    "is blocked until a row that stores JSON with another media type is rewritten as \
-                     application/json{}",
+                    "is blocked until a row that stores JSON with another media type is deleted or, within \
+                     16 MiB, rewritten as application/json{}",
                     which(shown(std::slice::from_ref(key)))
                 )
             }

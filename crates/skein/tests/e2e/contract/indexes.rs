@@ -277,6 +277,25 @@ fn an_ordinary_index_includes_json_with_another_media_type() {
     assert_eq!(shop.keys("by=user"), "ba");
 }
 
+#[test]
+fn json_that_is_too_large_to_index_blocks_a_build_and_is_rejected() {
+    let dir = tempfile::tempdir().unwrap();
+    let shop = Shop { server: Server::solo(dir.path()), _dir: dir };
+    shop.table(&["create", "t"]);
+    let json = format!(r#"{{"user":"ann","text":"{}"}}"#, "x".repeat(16 << 20));
+    let send = |method, target, body: &str| {
+        ask(&shop.server.http, method, target, &[("Content-Type", "text/plain")], body.as_bytes())
+    };
+    written(&send("PUT", "/t/a", &json));
+    shop.table(&["set", "t", "--index", "user"]);
+    within(|| shop.table(&["list"]).contains("rewritten as application/json: \"a\"").then_some(()));
+    problem(&shop.get("by=user"), 503, "index-building");
+    problem(&send("PATCH", "/t/a?append", "\n"), 413, "too-large");
+    problem(&send("PUT", "/t/b", &json), 413, "too-large");
+    written(&send("PUT", "/t/a", &json[1..]));
+    within(|| (shop.get("by=user").status == 200).then_some(()));
+}
+
 /// A table whose index takes longer to build than a schema change waits for it.
 fn shop_with_many_rows() -> Shop {
     let shop = Shop::new(&[]);

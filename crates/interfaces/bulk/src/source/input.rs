@@ -1,4 +1,4 @@
-//! Turns the bytes of a file into UTF-8: `niffler` decompresses them, and `encoding_rs` decodes them.
+//! Turns a file into UTF-8: `niffler` decompresses its bytes, and `encoding_rs` decodes them.
 
 use super::{Observations, malformed};
 use crate::options::ReadOptions;

@@ -1,8 +1,8 @@
 //! Reads Parquet, a few hundred rows at a time.
 //!
 //! The `parquet` library decodes the columns. Records are assembled from their repetition and
-//! definition levels (Melnik et al., "Dremel", VLDB 2010, section 4.3) directly as JSON, because the
-//! library's own records lose the precision of timestamps and allocate for every field.
+//! definition levels (Melnik et al., "Dremel", VLDB 2010, section 4.3) directly as JSON, because
+//! the library's own records lose the precision of timestamps and allocate for every field.
 
 mod leaf;
 

@@ -103,6 +103,7 @@ fn execute(stage: &Rc<Stage>) -> Result<(), String> {
                 Act::Repair(one, other) => sim.repair(name(one), name(other)),
                 Act::Mend(from, to) => stage.wan.cut(from, to, false),
                 Act::Jump(index, micros) => stage.machines.borrow()[index].clock.jump(micros),
+                Act::Skip(index, micros) => stage.machines.borrow()[index].clock.suspend(micros),
             }
         }
     }

@@ -188,7 +188,8 @@ impl RangeSync {
     }
 
     /// Whether this is the first sync from its source, and does not advance the watermark of the
-    /// write's site. See [`marks_without_newer_writes`](super::replicas::marks_without_newer_writes).
+    /// write's site. See
+    /// [`marks_without_newer_writes`](super::replicas::marks_without_newer_writes).
     fn leaves_to_link(&self, write: Origin) -> bool {
         let own = self.own_marks.of(write.site);
         self.own_marks.of(self.site) == TxClock::ZERO

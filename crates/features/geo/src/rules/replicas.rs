@@ -32,14 +32,13 @@ pub(crate) fn is_replaced(
     predates_group: bool,
 ) -> bool {
     let is_outdated = Some(own) < theirs;
+    let is_copy = group.sites.get(&own.origin.site).is_some_and(|cell| group.others().any(|it| it == cell));
     if theirs.is_some_and(|it| it.origin == own.origin) {
         false
     } else if own.is_deletion {
         // A value from before the group may have expired since.
-        !is_outdated && own.origin.time != RowHead::UNDONE
+        (predates_group || !is_copy) && !is_outdated && own.origin.time != RowHead::UNDONE
     } else {
-        let is_copy =
-            group.sites.get(&own.origin.site).is_some_and(|cell| group.others().any(|it| it == cell));
         predates_group && !(is_copy && is_outdated)
     }
 }

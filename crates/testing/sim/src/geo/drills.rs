@@ -125,9 +125,9 @@ impl Stage {
         clears(1, "link-stalled").await?;
         clears(1, "cell-lapsed").await?;
         clears(0, "group-stuck").await?;
-        self.act_in(0, Act::Jump(0, 5_000_000));
+        self.act_in(0, Act::Skip(0, 5_000_000));
         raises(1, "cell-clock-ahead").await?;
-        self.act_in(0, Act::Jump(1, 5_000_000));
+        self.act_in(0, Act::Skip(1, 5_000_000));
         clears(1, "cell-clock-ahead").await?;
         self.put(1, (ORDERS, "a".into()), None, None).await.map(drop)
     }
@@ -183,7 +183,7 @@ impl Stage {
                 self.count("cuts of a whole hour");
                 self.pause(3_600_000).await;
             } else if number == 10 {
-                (0..self.machines.borrow().len()).for_each(|it| self.act_in(0, Act::Jump(it, HOUR_MICROS)));
+                (0..self.machines.borrow().len()).for_each(|it| self.act_in(0, Act::Skip(it, HOUR_MICROS)));
                 self.pause(3_000).await;
             }
             for (region, table) in [(0, ORDERS), (0, CARTS), (1, CARTS)] {

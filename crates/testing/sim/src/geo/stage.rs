@@ -171,7 +171,10 @@ pub enum Act {
     Start(usize),
     Partition(usize, usize),
     Repair(usize, usize),
+    /// Steps the wall clock, which the cell time ignores.
     Jump(usize, i64),
+    /// Advances the wall clock and the cell time, as a suspension does.
+    Skip(usize, i64),
     /// Lets the first region pull from the second one again.
     Mend(usize, usize),
 }

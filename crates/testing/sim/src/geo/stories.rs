@@ -12,7 +12,7 @@ use skein_api::geo::status::{GeoStatus, NewWriter};
 use skein_backup::{Job, Snapshot, Target};
 use skein_geo::Geo;
 use skein_model::{Cohort, TxClock, locked};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Mutex;
 use std::time::Duration;
 
@@ -94,8 +94,24 @@ impl Stage {
     /// the initial syncs.
     pub async fn join(&self, regions: &[usize], tables: usize) -> Result<(), String> {
         self.apply_document(regions, tables).await?;
+        let mut joined = BTreeMap::new();
         for region in regions {
-            self.until("the first copies", async || self.linked(*region).await).await?;
+            let newest = async |cell: Geo| {
+                cell.refresh(soon()).await.map_err(|error| error.to_string())?;
+                let group = cell.group(GROUP).map_err(|error| error.to_string())?;
+                Ok::<_, String>(group.ranges.iter().filter_map(|it| Some(it.indexed_after?.0)).max())
+            };
+            joined.insert(self.regions[*region].name, self.insist("the group", *region, newest).await?);
+        }
+        // A status may still describe the previous document, or the previous cell of that name.
+        for region in regions.iter().chain(regions) {
+            let is_copied = async || {
+                let status = self.linked(*region).await?;
+                let is_new =
+                    status.links.iter().all(|it| joined.get(&it.from[..]) <= Some(&it.complete_until));
+                is_new.then_some(()).ok_or_else(|| format!("{status:?}"))
+            };
+            self.until("the first copies", is_copied).await?;
         }
         self.facts.borrow_mut().linked_at = self.micros();
         Ok(())
@@ -392,10 +408,10 @@ impl Stage {
         Ok(())
     }
 
-    /// Makes a cell's clocks jump ahead.
+    /// Makes a cell's time jump ahead.
     async fn clock_ahead(&self) -> Result<(), String> {
         let jump = |region: usize| {
-            self.regions[region].machines.clone().for_each(|it| self.act_in(0, Act::Jump(it, HOUR_MICROS)));
+            self.regions[region].machines.clone().for_each(|it| self.act_in(0, Act::Skip(it, HOUR_MICROS)));
         };
         // Prefer a single-peer cell, because the peers in a larger cell would take a while to agree
         // on the new time.

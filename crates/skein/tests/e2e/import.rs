@@ -79,11 +79,11 @@ fn the_last_line_of_a_key_wins_however_many_connections_there_are() {
 fn csv_goes_in_as_objects() {
     let root = tempfile::tempdir().unwrap();
     let server = Server::solo(&root.path().join("data"));
-    let input = file(root.path(), "in.csv", "id,name,n\na,\"x, y\",1\nb,z,02\n");
+    let input = file(root.path(), "in.csv", "id,name,n,m\na,\"x, y\",1,3\nb,z,02,4\n");
     let done = run(&["import", "0x1", "--key", "id", "--numbers", "--url", &server.url(), text(&input)]);
     assert_eq!(done.status.code(), Some(0), "{}", said(&done));
-    assert_eq!(get(&server.http, "/table/0x1?key=a").body, r#"{"id":"a","name":"x, y","n":1}"#);
-    assert_eq!(get(&server.http, "/table/0x1?key=b").body, r#"{"id":"b","name":"z","n":"02"}"#);
+    assert_eq!(get(&server.http, "/table/0x1?key=a").body, r#"{"id":"a","name":"x, y","n":"1","m":3}"#);
+    assert_eq!(get(&server.http, "/table/0x1?key=b").body, r#"{"id":"b","name":"z","n":"02","m":4}"#);
     server.stop();
 }
 

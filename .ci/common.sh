@@ -38,7 +38,8 @@ from_conda() {
 
 # A tool that cannot be installed causes a skip, which fails the run at its end.
 install_tools() {
-  local packages=(nginx-light libfaketime iproute2 protobuf-compiler libprotobuf-dev chromium zsh fish)
+  local packages=(nginx-light libfaketime iproute2 protobuf-compiler libprotobuf-dev chromium zsh fish
+    postgresql redis-server)
   if [ "$(id -u)" = 0 ] && command -v apt-get >/dev/null && ! dpkg -s "${packages[@]}" >/dev/null 2>&1; then
     { apt-get update -q && apt-get install -qy --no-install-recommends "${packages[@]}"; } >/dev/null ||
       echo "cannot install ${packages[*]}"

@@ -84,13 +84,7 @@ pub fn refuse_to_replace(what: &str, paths: &[&Path]) -> Result<(), CliError> {
 
 /// Reads a PEM file of at most 1 MiB.
 pub fn read_pem(path: &Path) -> io::Result<String> {
-    let file = fs::File::open(path)?;
-    let mut text = String::new();
-    let read = io::Read::read_to_string(&mut io::Read::take(file, PEM_BYTES_MAX + 1), &mut text)?;
-    if PEM_BYTES_MAX < read as u64 {
-        return Err(io::Error::other("the file is larger than 1MiB, so it is not a PEM file"));
-    }
-    Ok(text)
+    skein_files::read_text_from(fs::File::open(path)?, PEM_BYTES_MAX)
 }
 
 /// Writes the certificate and its key. Only the owner can read the key.

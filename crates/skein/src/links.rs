@@ -14,11 +14,11 @@ use skein_geo::{Links, RESPONSE_BYTES_MAX, is_refusal};
 use skein_model::locked;
 use std::collections::BTreeMap;
 use std::error::Error as _;
+use std::io;
 use std::path::{Path, PathBuf};
 use std::pin::Pin;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
-use std::{fs, io};
 use tokio::time::Instant;
 
 /// How often the credentials are reloaded.
@@ -152,7 +152,7 @@ impl HttpLinks {
 impl OtherCell {
     /// Reads the credentials. If they have not changed, returns `known`.
     fn read(token: &Path, pem: &Path, known: Option<Arc<OtherCell>>) -> Result<Arc<OtherCell>, String> {
-        let read = |file: &Path| match fs::read_to_string(file) {
+        let read = |file: &Path| match skein_files::read_text(file) {
             Ok(text) => Ok(Some(text)),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
             Err(error) => Err(format!("cannot read {}: {error}", file.display())),

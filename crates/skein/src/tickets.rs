@@ -14,7 +14,6 @@ use skein_cli::output;
 use skein_model::access::AccessToken;
 use skein_model::{CellId, HostId};
 use skein_transport::cert::{Pem, make_ca, make_peer};
-use std::io::Read as _;
 use std::net::Ipv6Addr;
 use std::path::Path;
 use std::{fs, io};
@@ -219,12 +218,7 @@ impl Ticket {
             let next = "use a complete, unmodified file that `skein tickets` created for this host";
             CliError::new(Exit::Config, format!("cannot use the ticket {}", path.display())).next(next)
         };
-        let mut text = String::new();
-        let read = match path == Path::new("-") {
-            true => io::stdin().read_to_string(&mut text).map(|_| text),
-            false => read_pem(path),
-        };
-        let text = read.map_err(|error| wrong().because_of(&error))?;
+        let text = skein_files::read_text(path).map_err(|error| wrong().because_of(&error))?;
         serde_json::from_str(&text).map_err(|error| wrong().because_of(&error))
     }
 

@@ -11,11 +11,15 @@
 //! This is a separate crate because the client library also keeps such a file, and applications
 //! should not have to compile a storage engine just for that. `skein_storage::small_file` reads and
 //! replaces the same files through an abstraction that lets tests keep them in memory.
+//!
+//! Files that people edit have no header, and are read with [`read_text`].
 #![forbid(unsafe_code)]
 
 mod draft;
+mod text;
 
 pub use draft::{Draft, create, put};
+pub use text::{read_text, read_text_from};
 
 use std::fs::File;
 use std::io::{self, Read as _};

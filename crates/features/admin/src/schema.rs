@@ -50,13 +50,10 @@ pub(crate) async fn put(
     let guarded = if_version.is_none() && headers.if_match.is_empty() && !path.starts_with(UNGUARDED);
     let limit = BodyLimit { what: "A schema", bytes_max: FACT_BYTES_MAX };
     let body = read_body(view.config(), body, limit, headers.expects_continue).await?;
-    let text = std::str::from_utf8(&body).map_err(|why| {
-        Problem::new(
-            Kind::InvalidSchema,
-            format!("The schema contains invalid UTF-8 at byte {}. Nothing changed.", why.valid_up_to()),
-        )
+    let text = skein_files::read_text_from(&body[..], u64::MAX).map_err(|why| {
+        Problem::new(Kind::InvalidSchema, format!("The schema is not text: {why}. Nothing changed."))
     })?;
-    let schema = Schema::parse(text).map_err(PutSchemaError::from)?;
+    let schema = Schema::parse(&text).map_err(PutSchemaError::from)?;
     // The permission may have been revoked while the body was being received.
     view.check(&Action::Schema)?;
     let deadline = view.deadline();
@@ -66,7 +63,7 @@ pub(crate) async fn put(
             true => Some(check_names(view, &schema, deadline).await?),
             false => if_version,
         };
-        match changing_schema(view, view.cell()?.admin().put_schema(text, if_version, deadline)).await? {
+        match changing_schema(view, view.cell()?.admin().put_schema(&text, if_version, deadline)).await? {
             Ok(version) => {
                 let mut response = empty(StatusCode::OK);
                 put_version_tag(&mut response, version);

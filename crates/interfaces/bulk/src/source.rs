@@ -167,7 +167,11 @@ pub fn open(
 pub fn is_literal(path: &Path, options: &ReadOptions) -> io::Result<bool> {
     let observed = Arc::<Observations>::default();
     let mut source = open(Input::File(std::fs::File::open(path)?), path, options, &observed)?;
-    while !observed.is_interpreted.load(Relaxed) && source.next()?.is_some() {}
+    while source.next()?.is_some() {
+        if observed.is_interpreted.load(Relaxed) {
+            break;
+        }
+    }
     Ok(!observed.is_interpreted.load(Relaxed))
 }
 

@@ -74,7 +74,7 @@ async fn apply(args: &AdminArgs, options: &ApplyArgs) -> Result<(), CliError> {
     let invalid = |why: String| {
         CliError::new(Exit::Config, what).because(why).next("correct the file; nothing was changed")
     };
-    let text = std::fs::read_to_string(&options.file)
+    let text = skein_files::read_text(&options.file)
         .map_err(|e| CliError::new(Exit::Failed, what).because_of(&e))?;
     let wanted = Schema::parse_with_optional_ids(&text).map_err(|e| invalid(e.to_string()))?;
 

@@ -91,8 +91,8 @@ impl Connector {
         match ca {
             Some(file) => {
                 let named = |why: &dyn fmt::Display| io::Error::other(format!("{}: {why}", file.display()));
-                let pem = std::fs::read(file).map_err(|why| named(&why))?;
-                for root in CertificateDer::pem_slice_iter(&pem) {
+                let pem = skein_files::read_text(file).map_err(|why| named(&why))?;
+                for root in CertificateDer::pem_slice_iter(pem.as_bytes()) {
                     let root = root.map_err(|why| named(&why))?;
                     roots.add(root).map_err(|why| named(&why))?;
                 }

@@ -1,7 +1,7 @@
 //! Reads seed addresses from `--hail-file`, one per line. `#` starts a comment.
 
 use skein_storage::blocking;
-use std::io::{self, Read as _};
+use std::io;
 use std::path::Path;
 
 /// The maximum file size. A larger file was most likely specified by mistake.
@@ -22,15 +22,9 @@ impl HailFile {
     /// Reads the file. Returns an empty list, without an error, if `path` is `None`.
     pub(crate) async fn read(path: Option<&Path>) -> HailFile {
         let Some(path) = path.map(Path::to_path_buf) else { return HailFile::default() };
-        let read = move || {
-            let mut bytes = Vec::new();
-            match std::fs::File::open(path)?.take(BYTES_MAX + 1).read_to_end(&mut bytes)? as u64 {
-                ..=BYTES_MAX => Ok(bytes),
-                _ => Err(io::Error::other(format!("the file is larger than {BYTES_MAX} bytes"))),
-            }
-        };
+        let read = move || skein_files::read_text_from(std::fs::File::open(path)?, BYTES_MAX);
         match blocking(read).await.map_err(io::Error::from).flatten() {
-            Ok(bytes) => HailFile::parse(&String::from_utf8_lossy(&bytes)),
+            Ok(text) => HailFile::parse(&text),
             Err(error) => HailFile { names: Vec::new(), fault: Some(format!("cannot be read: {error}")) },
         }
     }

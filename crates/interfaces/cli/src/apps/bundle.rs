@@ -29,7 +29,11 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Returns the code to deploy: a bundle if the file needs one, and otherwise the file's content.
 pub(super) fn load(file: &Path) -> Result<Vec<u8>, CliError> {
-    let code = read(file)?;
+    let mut code = read(file)?;
+    if matches!(file.extension().and_then(OsStr::to_str), Some("js" | "mjs")) {
+        let text = skein_files::read_text_from(&code[..], u64::MAX);
+        code = text.map_err(|error| failure(file).because_of(&error))?.into_bytes();
+    }
     if !needs_bundling(file, &code) {
         return Ok(code);
     }

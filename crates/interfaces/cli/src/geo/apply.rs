@@ -91,7 +91,8 @@ pub(super) async fn apply(mut cells: Vec<CellAdmin>, args: &GeoFileArgs) -> Resu
 /// Reads the document, and requests a plan from each cell.
 async fn check(cells: &mut [CellAdmin], args: &GeoFileArgs) -> Result<CheckedDocument, CliError> {
     let unusable = || CliError::new(Exit::Config, format!("cannot use {}", args.file.display()));
-    let text = Bytes::from(std::fs::read(&args.file).map_err(|error| unusable().because_of(&error))?);
+    let text =
+        Bytes::from(skein_files::read_text(&args.file).map_err(|error| unusable().because_of(&error))?);
     let document: GeoDocument = serde_json::from_slice(&text).map_err(|error| {
         unusable().because(error).next("see `skein group --help` for an example document")
     })?;
@@ -127,11 +128,18 @@ impl CheckedDocument {
         self.document.cells.keys().filter(|cell| self.plans.iter().all(|plan| plan.cell != **cell))
     }
 
-    /// Prints a warning for the replication links that would not work. Returns `true` if there are
-    /// any.
+    /// Prints a warning for the rows that a new replica has, and for the replication links that
+    /// would not work. Returns `true` if there are such links.
     fn warn(&self) -> bool {
         let mut has_any = false;
         for plan in &self.plans {
+            for range in plan.ranges.iter().filter(|range| range.is_replaced && range.rows != Some(0)) {
+                output::err(format_args!(
+                    "warning: {} has rows of {}, but is not the writer. Those that differ from the writer's \
+                     are set aside; see `skein group divergent {}`",
+                    plan.cell, range.range, self.name
+                ));
+            }
             for (other, why) in plan.others.iter().filter_map(|(name, it)| Some((name, it.trouble.as_ref()?)))
             {
                 output::err(format_args!("warning: {} cannot replicate from {other}: {why}", plan.cell));
@@ -147,7 +155,7 @@ fn copies(plans: &[GeoPlan], limit: Option<u64>) -> Vec<Vec<String>> {
     let has_had = |plan: &GeoPlan, name: &str| plan.ranges.iter().any(|it| it.range == name && !it.is_new);
     let mut lines = Vec::new();
     for (position, source) in plans.iter().enumerate() {
-        for range in source.ranges.iter().filter(|range| range.rows != Some(0)) {
+        for range in source.ranges.iter().filter(|range| !range.is_replaced && range.rows != Some(0)) {
             // Cells that already replicate the range hold the same rows, so count only one of them.
             if !range.is_new && plans[..position].iter().any(|earlier| has_had(earlier, &range.range)) {
                 continue;

@@ -86,7 +86,7 @@ pub(super) async fn repair(
 impl<'a> CheckRun<'a> {
     fn new(args: &'a CompareArgs, repairs: bool) -> Result<CheckRun<'a>, CliError> {
         let read = |path: &Path| {
-            let text = std::fs::read_to_string(path).map_err(|error| file_trouble("read", path, &error))?;
+            let text = skein_files::read_text(path).map_err(|error| file_trouble("read", path, &error))?;
             let rows: BTreeSet<&str> = text.lines().filter(|line| !line.is_empty()).collect();
             Ok::<_, CliError>(rows.into_iter().map(str::to_owned).collect())
         };

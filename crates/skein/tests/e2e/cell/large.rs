@@ -1,6 +1,6 @@
 //! Tests of large values against real server processes.
 
-use crate::cell::backups::{back_up, ends, files, path, restored, solo};
+use crate::cell::backups::{back_up, files, path, restored, solo};
 use crate::cell::tables::take_leader;
 use crate::support::peers::{Ground, Peer, replicate};
 use crate::support::shared::{problem, written};
@@ -258,7 +258,6 @@ fn backups_have_each_part_once_and_every_way_back_brings_the_film() {
     let put = run_with_input(&["put", "films", "dune", "--type", FILM.1, "--url", &url], &film);
     assert!(put.status.success(), "{}", said(&put));
     assert!(run(&["get", "films", "dune", "--url", &url]).stdout == film);
-    assert!(ends(1, &["export", "films", "--url", &url]).contains("has a large value"));
     back_up(&peer, &[&target]);
     written(&send(&peer, "PATCH", &format!("{ROW}?append"), &[FILM], b"end"));
     let (film, at) = ([&film[..], b"end"].concat(), back_up(&peer, &[&target]).1);

@@ -15,6 +15,7 @@ from abc import ABC, abstractmethod
 from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable, Iterable
 from contextlib import closing, suppress
 from datetime import timedelta
+from functools import partial
 from time import monotonic
 from typing import IO, TYPE_CHECKING, Any, Generic, TypeVar, overload
 
@@ -227,12 +228,13 @@ class Client:
         """Commits a batch atomically. Passing your own `id` makes the call idempotent."""
         return await self._do(rows.commit, list(batch._ops), None, id)
 
-    async def outcome(self, id: str | UUID) -> int | None:
+    async def outcome(self, id: str | UUID, *, sent: Time | None = None) -> int | None:
         """Returns a write's commit timestamp, or `None` if it will never commit.
 
-        This call aborts an undecided write, so the result is final.
+        This call aborts an undecided write, so the result is final. With an ID of your own, pass
+        `sent`, a time before its first attempt.
         """
-        return await self._do(requests.outcome, id)
+        return await self._do(partial(requests.outcome, sent=sent), id)
 
     async def transact(
         self,

@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing, suppress
 from dataclasses import dataclass, replace
 from datetime import timedelta
+from functools import partial
 from time import monotonic, sleep
 from typing import IO, TYPE_CHECKING, Any, Generic, Literal, TypeVar, overload
 
@@ -284,12 +285,13 @@ class Client:
         """Commits a batch atomically. Passing your own `id` makes the call idempotent."""
         return self._do(rows.commit, list(batch._ops), None, id)
 
-    def outcome(self, id: str | UUID) -> int | None:
+    def outcome(self, id: str | UUID, *, sent: Time | None = None) -> int | None:
         """Returns a write's commit timestamp, or `None` if it will never commit.
 
-        This call aborts an undecided write, so the result is final.
+        This call aborts an undecided write, so the result is final. With an ID of your own, pass
+        `sent`, a time before its first attempt.
         """
-        return self._do(requests.outcome, id)
+        return self._do(partial(requests.outcome, sent=sent), id)
 
     def transact(
         self, function: Callable[[Transaction], T], *, tries: int = 16, max_age: float = 0

@@ -16,7 +16,7 @@ from .effects import Sleep, Steps
 from .hashing import new_id
 from .http import Call, HttpResponse, Verdict
 from .peers import Fault, Peers
-from .values import Written
+from .values import Time, Written, timestamp
 
 _random = random.SystemRandom()
 
@@ -102,8 +102,9 @@ def run(
     raise give_up()
 
 
-def _status_call(id: str) -> Call:
-    return Call("GET", "/tx-status", f"transaction-id: {id}\r\n")
+def _status_call(id: str, sent: int | None = None) -> Call:
+    query = "" if sent is None else f"?sent={sent}"
+    return Call("GET", f"/tx-status{query}", f"transaction-id: {id}\r\n")
 
 
 def _settle(
@@ -163,8 +164,11 @@ def write(
         yield Sleep(pause)
 
 
-def outcome(peers: Peers, id: object, deadline: float) -> Steps[int | None]:
-    response = yield from run(peers, _status_call(check_id(id)), None, deadline)
+def outcome(
+    peers: Peers, id: object, deadline: float, sent: Time | None = None
+) -> Steps[int | None]:
+    call = _status_call(check_id(id), None if sent is None else timestamp("sent", sent))
+    response = yield from run(peers, call, None, deadline)
     if response.status == 200:
         return response.time("value-txclock")
     if response.refusal().kind == "transaction-aborted":

@@ -36,6 +36,7 @@ pub use extract::{Extract, ExtractPosition, Extracted, RawEntry, raw_entries};
 pub use garbage::{Reclaimable, TableHistory};
 pub use header::{VersionHeader, header_bytes, put_header};
 pub use origins::IndexEntry;
+pub use outcomes::Lifetime;
 pub use refill::Refill;
 pub use retention::Horizons;
 pub use scan::{ChunkBudget, ScanPosition, ScanRow, ScanSpec};
@@ -478,7 +479,7 @@ impl Rows {
     }
 
     /// A table and its hidden tables.
-    fn with_hidden_tables(&self, table: TableId) -> Vec<TableId> {
+    pub fn with_hidden_tables(&self, table: TableId) -> Vec<TableId> {
         let state = self.table_state(table).unwrap_or_default();
         table_states::hidden_tables(table, &state).chain([table]).collect()
     }

@@ -36,6 +36,9 @@ impl Job for FinalizeUpgrade {
         let Some(version) = state.cell_version.finalizing() else {
             *self = FinalizeUpgrade::default();
             report.progress(format_args!("cell version {}", state.cell_version.active));
+            if state.has(CellVersion::V0_10) && state.additions.active_since.is_none() {
+                catalog.change(Command::ActiveSince(cell.now()), Instant::now() + TIMEOUT).await?;
+            }
             return Ok(Next::Idle(Duration::from_secs(60)));
         };
         let mut waiting = state.members.clone();

@@ -5,6 +5,7 @@ use super::codec::{self, TxOutcome, TxRecord};
 use super::extract::RawEntry;
 use super::garbage::{Additions, Superseded, lock};
 use super::origins::{INDEX, IndexEntry, LOSER, PRESENT};
+use super::outcomes::Lifetime;
 use super::retention::Raise;
 use super::{Rows, RowsError, compression, meta};
 use crate::engine::{BlobRef, Keyspace, VALUE_PREFIX_BYTES, ValuePrefix, View, Wait, WriteBatch};
@@ -181,7 +182,7 @@ impl Rows {
                 let (table, key) = loser.map_or((write.table, write.key), |it| (it.table, it.key));
                 let mut put = |kind, value: Bytes| {
                     let key = IndexEntry { origin, time, table, key }.put(kind, &mut out);
-                    garbage.add(Superseded::outcome(&key, &value, time));
+                    garbage.add(Superseded::outcome(&key, &value, time, Lifetime::Default));
                     batch.push(Keyspace::Tx, key, value);
                 };
                 put(INDEX, PRESENT);
@@ -230,12 +231,12 @@ impl Rows {
                 decided_at: commit.time,
             };
             let (key, value) = (codec::put_tx_key(commit.id, &mut out), record.put(&mut out));
-            garbage.add(Superseded::outcome(&key, &value, record.decided_at));
+            garbage.add(Superseded::outcome(&key, &value, record.decided_at, record.lifetime()));
             batch.push(Keyspace::Tx, key, value);
         }
         for (id, record) in &changes.records {
             let (key, value) = (codec::put_tx_key(id, &mut out), record.put(&mut out));
-            garbage.add(Superseded::outcome(&key, &value, record.decided_at));
+            garbage.add(Superseded::outcome(&key, &value, record.decided_at, record.lifetime()));
             batch.push(Keyspace::Tx, key, value);
         }
         let (mut prefix, mut growth) = (Vec::new(), 0);

@@ -3,6 +3,7 @@
 
 use super::header::{self, VersionHeader, header_bytes, put_header};
 use super::origins::IndexEntry;
+use super::outcomes::Lifetime;
 use super::{Version, compression};
 use bytes::{Buf as _, BufMut, Bytes, BytesMut, TryGetError};
 use skein_model::{Origin, PatchFault, TableId, Ttl, TxClock, TxId, Value, VersionInfo};
@@ -188,12 +189,12 @@ fn decode_info_if(flag: u8, head: &[u8]) -> Result<Option<(TxClock, VersionInfo)
     Ok(Some((time, VersionHeader::decode_stored(rest)?.0.info)))
 }
 
-/// The creation timestamp of a `Tx` entry. The entry is retained until the default horizon passes
-/// this timestamp. `None` for entries that are retained indefinitely.
-pub(super) fn made_at(key: &[u8], value: &[u8]) -> Option<TxClock> {
+/// The creation timestamp of a `Tx` entry, and how long the entry is retained after that. `None`
+/// for entries that are retained indefinitely.
+pub(super) fn made_at(key: &[u8], value: &[u8]) -> Option<(TxClock, Lifetime)> {
     match IndexEntry::of_stored(key) {
-        Some(entry) => Some(entry.time),
-        None => TxRecord::decode_decided_at(value),
+        Some(entry) => Some((entry.time, Lifetime::Default)),
+        None => TxRecord::decode(value).ok().map(|record| (record.decided_at, record.lifetime())),
     }
 }
 
@@ -417,8 +418,7 @@ pub struct TxRecord {
     /// A hash of the request, which distinguishes a retry from a different request that reuses the
     /// ID.
     pub fingerprint: u64,
-    /// When the transaction was decided. The record is retained until the default horizon passes
-    /// this timestamp.
+    /// When the transaction was decided. The record's [`Lifetime`] counts from this timestamp.
     pub decided_at: TxClock,
 }
 
@@ -485,11 +485,6 @@ impl TxRecord {
             true => Ok(TxRecord { outcome, fingerprint, decided_at }),
             false => Err(DecodeError::Long),
         }
-    }
-
-    /// Decodes only [`TxRecord::decided_at`].
-    pub(super) fn decode_decided_at(encoded: &[u8]) -> Option<TxClock> {
-        Some(TxClock(u64::from_le_bytes(encoded.get(9..17)?.try_into().ok()?)))
     }
 }
 

@@ -8,6 +8,7 @@
 //! but before the compression of files.
 
 use super::codec::{decode_stamp, split_head_key};
+use super::outcomes::Lifetime;
 use super::retention::Horizons;
 use crate::engine::{Keyspace, ValuePrefix};
 use hashbrown::HashMap;
@@ -22,13 +23,15 @@ const SPAN_MICROS: u64 = 10_000_000;
 /// The maximum number of spans per table and keyspace. Above this limit, adjacent spans with little
 /// garbage are merged.
 const SPANS_MAX: usize = 256;
+/// The ledger of the `Tx` entries with [`Lifetime::ClientId`]. The others are counted under zero.
+pub(super) const CLIENT_OUTCOMES: TableId = TableId(1);
 
 /// The number of bytes, for one table in one keyspace, that become garbage when the horizon reaches
 /// a given timestamp.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Superseded {
     pub(super) keyspace: Keyspace,
-    /// The table ID, or zero for transaction outcomes.
+    /// The table ID, or the ledger of transaction outcomes.
     pub(super) table: TableId,
     /// The horizon at which the bytes become garbage.
     pub(super) at: TxClock,
@@ -68,7 +71,10 @@ impl Superseded {
                 (!live).then_some((split_head_key(key)?.0, time))?
             }
             Keyspace::Past => (split_head_key(key)?.0, decode_stamp(value).ok()?.0),
-            Keyspace::Tx => (TableId(0), super::codec::made_at(key, value)?),
+            Keyspace::Tx => match super::codec::made_at(key, value)? {
+                (time, Lifetime::Default) => (TableId(0), time),
+                (time, Lifetime::ClientId) => (CLIENT_OUTCOMES, time),
+            },
             Keyspace::Meta => return None,
         };
         Some(Superseded::new(keyspace, table, at, bytes))
@@ -80,9 +86,9 @@ impl Superseded {
     }
 
     /// Accounts for a transaction record or an origin index entry.
-    pub(super) fn outcome(key: &[u8], value: &[u8], decided_at: TxClock) -> Superseded {
-        let bytes = (key.len() + value.len()) as u64;
-        Superseded::new(Keyspace::Tx, TableId(0), decided_at, bytes)
+    pub(super) fn outcome(key: &[u8], value: &[u8], made_at: TxClock, lifetime: Lifetime) -> Superseded {
+        let ledger = if lifetime == Lifetime::ClientId { CLIENT_OUTCOMES } else { TableId(0) };
+        Superseded::new(Keyspace::Tx, ledger, made_at, (key.len() + value.len()) as u64)
     }
 
     /// The garbage created by a new head: the number of bytes by which the value shrank, plus the
@@ -226,6 +232,8 @@ pub struct TableHistory {
     /// restart until the next reclaim, and while the rows of an emptied table are readable. It may
     /// also be unknown after a table that was once emptied has moved to another cohort.
     pub kept: Option<u64>,
+    /// The part of `kept` that is known in any case.
+    pub kept_at_least: u64,
     /// The latest known timestamp at which readable data was deleted or replaced.
     pub kept_until: TxClock,
 }
@@ -311,6 +319,7 @@ impl Garbage {
                 // `Head` entries hold copies of the same values.
                 if keyspace == Keyspace::Past && kept != 0 {
                     sum.kept = sum.kept.map(|sum| sum + kept);
+                    sum.kept_at_least += kept;
                     sum.kept_until = sum.kept_until.max(ledger.latest());
                 }
             }

@@ -1,4 +1,5 @@
-//! The transaction outcomes that backups keep, exposed as a virtual table that only scans can read.
+//! How long transaction outcomes are retained, and those that backups keep, which are exposed as a
+//! virtual table that only scans can read.
 //!
 //! The table contains committed transactions with client-chosen IDs. Each row has the transaction
 //! ID as its key, the commit timestamp as its timestamp, and the numeric fingerprint as its value.
@@ -8,7 +9,32 @@
 use super::{TxOutcome, TxRecord, Version};
 use skein_model::{ContentType, TxClock, Value};
 
+/// How long a `Tx` entry is retained.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Lifetime {
+    /// Until the default horizon, which is at least a day old, has passed it.
+    Default,
+    /// Eight days longer, because a client has chosen the ID and may send it again.
+    ClientId,
+}
+
+impl Lifetime {
+    /// The timestamp from which entries are retained, given the default horizon.
+    pub fn kept_from(self, default_horizon: TxClock) -> TxClock {
+        match self {
+            Lifetime::Default => default_horizon,
+            Lifetime::ClientId => TxClock(default_horizon.0.saturating_sub(8 * 86_400_000_000)),
+        }
+    }
+}
+
 impl TxRecord {
+    /// An abort has no fingerprint, but must outlast the retries that it prevents.
+    pub(super) fn lifetime(&self) -> Lifetime {
+        let is_of_client = self.fingerprint != 0 || self.outcome == TxOutcome::Aborted;
+        if is_of_client { Lifetime::ClientId } else { Lifetime::Default }
+    }
+
     /// The commit timestamp, if this record is included in backups.
     pub(super) fn backed_up_at(&self) -> Option<TxClock> {
         match self.outcome {
@@ -27,5 +53,26 @@ impl TxRecord {
     pub(super) fn of_version(time: TxClock, value: &Value, decided_at: TxClock) -> Option<TxRecord> {
         let fingerprint = std::str::from_utf8(&value.bytes).ok()?.parse().ok()?;
         Some(TxRecord { outcome: TxOutcome::Committed(time), fingerprint, decided_at })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::engine::Keyspace;
+    use crate::rows::{Horizons, codec};
+
+    #[test]
+    fn the_outcome_of_a_clients_id_outlasts_the_default_horizon_by_eight_days() {
+        let day = |it: u64| TxClock(it * 86_400_000_000);
+        let key = codec::tx_key(&skein_model::TxId::from_be_bytes(&[7]));
+        let dropped_on = |outcome, fingerprint| {
+            let record = TxRecord { outcome, fingerprint, decided_at: day(100) }.encode();
+            let horizons = |it| Horizons { default: day(it), ..Horizons::default() };
+            (0..200).find(|it| horizons(*it).has_passed(Keyspace::Tx, &key, &record))
+        };
+        let committed = TxOutcome::Committed(day(100));
+        assert_eq!(dropped_on(committed, 0), Some(101));
+        assert_eq!([dropped_on(committed, 5), dropped_on(TxOutcome::Aborted, 0)], [Some(109); 2]);
     }
 }

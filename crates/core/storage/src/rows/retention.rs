@@ -4,8 +4,9 @@
 use super::codec::{
     decode_stamp, decode_time, has_origin, made_at, split_end_key, split_head_key, split_past_key,
 };
-use super::garbage::{Recount, lock};
+use super::garbage::{CLIENT_OUTCOMES, Recount, lock};
 use super::origins::{IndexEntry, LOSER};
+use super::outcomes::Lifetime;
 use crate::engine::{DropFilter, FilterUse, Keyspace};
 use skein_model::system_tables::REPLICATED_TOMBSTONES;
 use skein_model::{TableId, TableState, TxClock};
@@ -16,8 +17,8 @@ use std::thread::{self, ThreadId};
 /// The oldest readable timestamps. They only increase.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Horizons {
-    /// The horizon for tables that are not in `tables`. Transaction outcomes decided before this
-    /// timestamp are discarded.
+    /// The horizon for tables that are not in `tables`. It also ends the [`Lifetime`] of
+    /// transaction outcomes.
     pub default: TxClock,
     /// Per-table horizons.
     pub tables: HashMap<TableId, TxClock>,
@@ -68,6 +69,7 @@ impl Horizons {
     pub(super) fn frees(&self, keyspace: Keyspace, table: TableId, at: TxClock) -> bool {
         match keyspace {
             Keyspace::Head | Keyspace::Past => at <= self.of(table),
+            Keyspace::Tx if table == CLIENT_OUTCOMES => at < Lifetime::ClientId.kept_from(self.default),
             Keyspace::Tx => at < self.default,
             Keyspace::Meta => false,
         }
@@ -112,7 +114,9 @@ impl Horizons {
             },
             Keyspace::Tx if key.first() == Some(&LOSER) => IndexEntry::of_stored(key)
                 .is_some_and(|it| it.time < self.default || it.time <= self.of(it.table)),
-            Keyspace::Tx => made_at(key, value).is_some_and(|time| time < self.default),
+            Keyspace::Tx => {
+                made_at(key, value).is_some_and(|(time, life)| time < life.kept_from(self.default))
+            }
             Keyspace::Meta => false,
         }
     }

@@ -25,6 +25,7 @@ const NAMED_TRANSACTION: Parameter = Parameter::header(
 );
 const LOOK: Parameter =
     Parameter::query("look", "Check the outcome without aborting the transaction. This flag needs no value.");
+const SENT: Parameter = Parameter::query("sent", "A time at or before the first attempt of the write.");
 const KEYS: Parameter =
     Parameter::query("keys", "Return only keys and timestamps. This flag needs no value.");
 const COUNT: Parameter =
@@ -184,11 +185,12 @@ fn routes() -> Vec<Route> {
         .summary(
             "Get the outcome of a transaction. An undecided transaction is aborted unless `look` is set.",
         )
-        .parameters(&[NAMED_TRANSACTION, IDEMPOTENCY_KEY, LOOK])
+        .parameters(&[NAMED_TRANSACTION, IDEMPOTENCY_KEY, LOOK, SENT])
         .responses(&[
             (200, "The transaction committed; Value-TxClock is the commit timestamp."),
             (404, "With `look`: the transaction is undecided."),
             (409, "Aborted."),
+            (410, "The outcome may have expired."),
         ])
         .returns_nothing()
         .about_rows(),

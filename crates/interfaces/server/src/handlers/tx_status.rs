@@ -2,7 +2,7 @@
 
 use crate::handlers::row::aborted;
 use crate::http::headers::{RequestHeaders, TRANSACTION_ID, VALUE_TX_CLOCK};
-use crate::http::params::{flag, parameter};
+use crate::http::params::{flag, parameter, time};
 use crate::http::problem::{HttpResult, Kind, Problem};
 use crate::http::reply::{empty, number_value, text_value};
 use crate::http::rows::add_headers;
@@ -21,6 +21,9 @@ pub(crate) async fn tx_status(
         Problem::bad_request("The Transaction-ID header is missing. Send the ID of the transaction.")
     })?;
     let said = text_value(&id.to_string());
+    let sent = parameter(query, "sent").map(|raw| time("sent", raw)).transpose()?;
+    let complete_since = view.cell()?.client_outcomes_since();
+    let may_have_expired = id.drawn_at().is_none() && sent.unwrap_or_default() < complete_since;
     let status = match flag("look", parameter(query, "look"))? {
         true => view.transaction_status(&id).await?,
         false => view.settle_transaction(&id).await?.map(Some),
@@ -35,6 +38,15 @@ pub(crate) async fn tx_status(
         other => other,
     });
     match status? {
+        None | Some(TxStatus::Aborted) if may_have_expired => Err(Problem::new(
+            Kind::HistoryGone,
+            format!(
+                "No commit with this ID has been recorded since {}, and earlier outcomes are no longer \
+                 kept. If the write was first sent after that time, add ?sent=TIME to get its outcome.",
+                skein_api::format::moment(complete_since)
+            ),
+        )
+        .member("oldest", complete_since.0)),
         None => Err(Problem::new(
             Kind::TransactionUndecided,
             "No outcome has been recorded: the transaction may be in progress, may still arrive, or may \

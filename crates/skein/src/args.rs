@@ -61,10 +61,10 @@ pub enum Command {
     /// Print changes to a table or a row as they happen
     #[command(after_help = rows::WATCH_HELP)]
     Watch(WatchArgs),
-    /// Import JSON Lines or CSV into a table
+    /// Import JSON, CSV or Parquet into a table
     #[command(after_help = bulk::IMPORT_HELP)]
     Import(ImportArgs),
-    /// Export a snapshot of a table as JSON Lines
+    /// Export a table as JSON Lines, CSV or Parquet
     #[command(after_help = bulk::EXPORT_HELP)]
     Export(ExportArgs),
     /// Report the health of a cell: its peers, cohorts, moves and catalog
@@ -102,6 +102,9 @@ pub enum Command {
         restart the peers with the old binary.\n\nExample:\n  skein upgrade finalize"
     )]
     Upgrade(skein_cli::upgrade::UpgradeArgs),
+    /// Show the cell time, or accept a step of the wall clocks
+    #[command(after_help = "Examples:\n  skein clock show\n  skein clock accept")]
+    Clock(skein_cli::clock::ClockArgs),
     /// Make a cell available again after a majority of replicas is lost; may lose writes
     #[command(after_help = peers::RECOVER_HELP)]
     Recover(RecoverArgs),
@@ -284,7 +287,7 @@ mod tests {
     #[test]
     fn an_import_needs_a_key_unless_the_format_has_one() {
         assert!(parse("skein import t --format jsonl x.jsonl").is_err());
-        assert!(parse("skein import t --format csv x.csv").is_err());
+        assert!(parse("skein import t --format csv x.csv").is_ok(), "an export has its keys");
         assert!(parse("skein import t --key id x.jsonl").is_ok());
         assert!(parse("skein import t --format rows x.jsonl").is_ok());
         assert!(parse("skein import t x.jsonl").is_ok(), "the file may come from skein export");

@@ -72,6 +72,8 @@ pub struct Config {
     pub find_ttl: NonZeroU8,
     /// A file containing the secret shared by all peers.
     pub secret_file: Option<PathBuf>,
+    /// Whether to admit peers even if too few others provide their revocation lists.
+    pub trust_unchecked_peers: bool,
     /// CA certificate (PEM) that signed the certificates of all peers. Turns on mutual TLS between
     /// peers.
     pub peer_tls_ca: Option<PathBuf>,
@@ -100,6 +102,8 @@ pub struct Config {
     pub confirm_reads: bool,
     /// Whether this peer takes leadership only when no other peer can.
     pub lead_last: bool,
+    /// This peer's failure domains, as `ZONE[/RACK]`.
+    pub zone: Option<String>,
     /// This peer's display name. Defaults to the hostname in the ticket, if there is one.
     pub name: Option<String>,
     /// The target of the server's scheduled backups.
@@ -154,6 +158,7 @@ impl Default for Config {
             find: None,
             find_ttl: NonZeroU8::MIN,
             secret_file: None,
+            trust_unchecked_peers: false,
             peer_tls_ca: None,
             peer_tls_cert: None,
             peer_tls_key: None,
@@ -165,6 +170,7 @@ impl Default for Config {
             request_timeout: Span(Duration::from_secs(5)),
             confirm_reads: true,
             lead_last: false,
+            zone: None,
             name: None,
             backup_to: None,
             backup_key_file: None,
@@ -243,6 +249,8 @@ pub struct CheckedConfig {
     pub find_ttl: Option<u8>,
     /// The secret that all peers share.
     pub secret: Option<Secret>,
+    /// See [`Config::trust_unchecked_peers`].
+    pub trust_unchecked_peers: bool,
     /// Files for mutual TLS between peers. `None` disables TLS.
     pub peer_tls: Option<TlsFiles>,
     /// The certificate and key files for HTTPS.
@@ -259,6 +267,8 @@ pub struct CheckedConfig {
     pub confirm_reads: bool,
     /// See [`Config::lead_last`].
     pub lead_last: bool,
+    /// This peer's failure domains, such as its zone and rack.
+    pub domains: Vec<String>,
     /// This peer's display name. Defaults to the hostname in the ticket, if there is one.
     pub name: Option<String>,
     /// The target of the server's scheduled backups.
@@ -338,7 +348,7 @@ impl Config {
     /// `DIR/skein.toml` if it exists.
     pub fn load(named: Option<&Path>, dir: &Path) -> Result<Config, ConfigError> {
         let path = named.map_or_else(|| dir.join(CONFIG_FILE), Path::to_path_buf);
-        let config: Config = match fs::read_to_string(&path) {
+        let config: Config = match skein_files::read_text(&path) {
             Ok(text) => toml::from_str(&text)
                 .map_err(|e| ConfigError::File { path, detail: e.to_string().trim_end().to_owned() })?,
             Err(e) if e.kind() == io::ErrorKind::NotFound && named.is_none() => Config::default(),
@@ -421,6 +431,8 @@ impl Config {
         lay(&settings.request_timeout, &mut self.request_timeout);
         lay(&settings.confirm_reads, &mut self.confirm_reads);
         lay(&settings.lead_last, &mut self.lead_last);
+        lay(&settings.trust_unchecked_peers, &mut self.trust_unchecked_peers);
+        self.zone = settings.zone.clone().or(self.zone);
         self.name = settings.name.clone().or(self.name);
         self.backup_to = settings.backup_to.clone().or(self.backup_to);
         self.backup_key_file = settings.backup_key_file.clone().or(self.backup_key_file);
@@ -583,6 +595,8 @@ impl Config {
                 peer_names::NAME_BYTES_MAX
             )));
         }
+        let domains = self.zone.as_deref().map(skein_api::operating::parse_domains).transpose();
+        let domains = domains.map_err(|why| ConfigError::Value(format!("invalid zone: {why}")))?;
         let ticket_name = self.joined.as_ref().map(|joined| joined.name.clone());
         let mut for_clients = etcd_addrs.iter().map(|it| it.addr).chain([http_addr, admin_addr]);
         let access = match for_clients.all(|addr| is_loopback(addr.ip())) {
@@ -632,6 +646,8 @@ impl Config {
             request_timeout: timeout,
             confirm_reads: self.confirm_reads,
             lead_last: self.lead_last,
+            trust_unchecked_peers: self.trust_unchecked_peers,
+            domains: domains.unwrap_or_default(),
             name: self.name.or(ticket_name).filter(|name| peer_names::is_valid(name)),
             backup_to: self.backup_to.clone(),
             backup_key_file: self.backup_key_file.clone(),

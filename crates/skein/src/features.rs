@@ -46,7 +46,7 @@ pub const COMMAND_HEADINGS: &[(&str, &str)] = &[
     ("Data", "get put delete scan history watch import export"),
     ("Tables and apps", "table schema app"),
     ("Monitoring", "status job gossip"),
-    ("Cluster management", "atlas drain rejoin forget upgrade drive group"),
+    ("Cluster management", "atlas drain rejoin forget upgrade clock drive group"),
     ("Backup and recovery", "backup restore rewind recover doctor"),
     ("Security", "user tickets cert audit"),
     ("Shell integration", "completions man"),

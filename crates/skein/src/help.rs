@@ -22,7 +22,12 @@ const FLAG_HEADINGS: &[(&str, &str, &str, &str)] = &[
         "http-addr admin-addr peer-addr hail",
         "advertise-http-addr advertise-admin-addr advertise-peer-addr hail-file find find-ttl",
     ),
-    ("serve", "Security", "open", "behind-proxy allow-origin secret-file group-credentials"),
+    (
+        "serve",
+        "Security",
+        "open",
+        "behind-proxy allow-origin secret-file group-credentials trust-unchecked-peers",
+    ),
     (
         "serve",
         "TLS",
@@ -31,13 +36,14 @@ const FLAG_HEADINGS: &[(&str, &str, &str, &str)] = &[
     ),
     ("serve", "etcd API", "", "etcd-addr advertise-etcd-addr etcd-progress-interval etcd-max-txn-ops"),
     ("serve", "Backups", "", "backup-to backup-key-file restore-from"),
-    ("serve", "Replication", "", "request-timeout confirm-reads lead-last copy-rate"),
+    ("serve", "Replication", "", "request-timeout confirm-reads zone lead-last copy-rate"),
     ("serve", "Memory and disk", "", "memory disk-reserve log-segment sparse-log checkpoint-every"),
     ("serve", "Logging", "", "log-format log-level slow-request"),
-    ("import", "Input", "key format numbers", ""),
+    ("import", "Input", "key format numbers", "key-separator encoding"),
+    ("import", "CSV", "", "type decimal delimiter header-line columns null spaces"),
     ("import", "Throughput and retries", "", "batch parallel retry-for resume resume-late"),
     ("restore", "Backup source", "", "key-file from-cell"),
-    ("restore", "Restoring a cell", "", "cohorts history without join"),
+    ("restore", "Restoring a cell", "", "cohorts history without outdated-users join"),
     ("restore", "Restoring a table", "table as replace dry-run yes", "key end skip-triggers"),
 ];
 

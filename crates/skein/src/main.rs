@@ -105,6 +105,7 @@ fn main() -> ExitCode {
         Command::Drive(args) => run(Box::pin(drive::run(args))),
         Command::Rejoin(args) => run(Box::pin(peers::rejoin(args))),
         Command::Upgrade(args) => run(Box::pin(skein_cli::upgrade::run(args))),
+        Command::Clock(args) => run(Box::pin(skein_cli::clock::run(args))),
         Command::Forget(args) => run(Box::pin(peers::forget(args))),
         Command::Recover(args) => run(Box::pin(recover::run(args))),
         Command::User(args) => run(Box::pin(users::run(args))),

@@ -51,6 +51,7 @@ pub fn run(args: &RestoreArgs) -> Result<Exit, CliError> {
                     cohorts: args.cohorts,
                     history: args.history,
                     ignore_clock: args.ignore_clock,
+                    outdated_users: args.outdated_users,
                     without: &args.without,
                     ids,
                 },
@@ -169,6 +170,7 @@ struct Choices<'a> {
     cohorts: Option<usize>,
     history: bool,
     ignore_clock: bool,
+    outdated_users: bool,
     ids: Option<(HostId, CellId)>,
 }
 
@@ -192,16 +194,18 @@ fn into_directory(repository: &RepositoryArgs, choices: Choices<'_>, dir: &Path)
     // If the first user was created later, the restored cell accepts every request.
     if let Some(saved) = snapshot.settings_outdated_since
         && !choices.without.contains(&CellPart::Users)
+        && !choices.outdated_users
     {
         let cause = match &snapshot.other_release {
             Some(error) => format!("cannot be read ({error})"),
             None => "are damaged".to_owned(),
         };
-        output::err(format_args!(
-            "warning: the backups after {} {cause}. Changes to users since then are undone, so revoked \
-             tokens will be valid again; check `skein user list`",
-            moment(saved)
-        ));
+        return Err(CliError::new(Exit::Config, "cannot restore the current users")
+            .because(format!(
+                "the backups after {} {cause}, so tokens that were revoked since then would be valid again",
+                moment(saved)
+            ))
+            .next("add --outdated-users and then check `skein user list`, or add --without users"));
     }
     let schema = snapshot.schema().map_err(cannot("restore"))?;
     let omitted = snapshot.omitted_tables().map_err(cannot("restore"))?;

@@ -323,12 +323,13 @@ async fn serve(
     let held = lock.clone();
     options.owner = Some(Arc::new(move || held.check()));
     options.suspend_clock = cfg_select! {
-        target_os = "linux" => Some(Arc::new(suspended_for)),
+        any(target_os = "linux", target_os = "macos") => Some(Arc::new(suspended_for)),
         _ => None,
     };
     // A leader that cannot detect a suspension must not rely on its lease.
     options.confirm_reads = config.confirm_reads || options.suspend_clock.is_none();
     options.lead_last = config.lead_last;
+    options.domains.clone_from(&config.domains);
     options.name.clone_from(&config.name);
     options.solo = config.solo;
     options.peer_addr = config.peer_addr;
@@ -342,6 +343,7 @@ async fn serve(
     options.hail_file.clone_from(&config.hail_file);
     options.find_ttl = config.find_ttl;
     options.secret.clone_from(&config.secret);
+    options.trusts_unchecked_peers = config.trust_unchecked_peers;
     options.tls.clone_from(&certificates.peers);
     options.share_http_addr.clone_from(&share_http_addr);
     options.cache_bytes = config.memory.cache;
@@ -407,7 +409,7 @@ async fn serve(
         console: skein_console::FILES,
         request_timeout: config.request_timeout,
         slow_request: config.slow_request,
-        memory,
+        memory: memory.clone(),
         shutdown_grace: GRACE,
         ..ServerConfig::default()
     };
@@ -448,7 +450,7 @@ async fn serve(
     };
 
     let notifying = tokio::spawn(supervisor::notify_ready(cell.clone(), config.solo).boxed());
-    let keeping = tokio::spawn(memory::keep(config.memory, log_cache, cell.clone()).boxed());
+    let keeping = tokio::spawn(memory::keep(config.memory, log_cache, cell.clone(), memory).boxed());
     let reloading = hangup.map(|hangup| tokio::spawn(certificates.keep(hangup, cell.clone()).boxed()));
     let loading = tokio::spawn(
         load(args.import.clone(), cell.clone(), addrs, local_key.text.clone(), stop.clone()).boxed(),
@@ -561,6 +563,21 @@ fn suspended_for() -> Duration {
     // suspended.
     let with_sleep = since(clock_gettime(ClockId::Boottime));
     with_sleep.saturating_sub(since(clock_gettime(ClockId::Monotonic)))
+}
+
+/// The time that this machine has spent suspended since the first call. On macOS, the monotonic
+/// clock counts suspended time, and `Instant` does not.
+#[cfg(target_os = "macos")]
+fn suspended_for() -> Duration {
+    use rustix::time::{ClockId, clock_gettime};
+    use std::sync::LazyLock;
+    fn with_sleep() -> Duration {
+        Duration::try_from(clock_gettime(ClockId::Monotonic)).unwrap_or_default()
+    }
+    static FIRST: LazyLock<(std::time::Instant, Duration)> =
+        LazyLock::new(|| (std::time::Instant::now(), with_sleep()));
+    let (began, before) = *FIRST;
+    with_sleep().saturating_sub(before).saturating_sub(began.elapsed())
 }
 
 #[derive(Debug, Clone, Copy)]

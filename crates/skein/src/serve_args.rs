@@ -158,10 +158,15 @@ pub struct Settings {
     /// TTL of multicast discovery packets; 1 restricts them to the local network [default: 1]
     #[arg(long, value_name = "N", env = "SKEIN_FIND_TTL")]
     pub find_ttl: Option<NonZeroU8>,
-    /// File containing a secret shared by all peers. Peers authenticate with this secret if they
-    /// have no certificates
+    /// File containing a secret shared by all peers. Peers without certificates use it to
+    /// authenticate and encrypt their connections
     #[arg(long, value_name = "FILE", env = "SKEIN_SECRET_FILE")]
     pub secret_file: Option<PathBuf>,
+    /// Admit peers even if too few others are running to say which hosts were revoked. Use only to
+    /// recover from the loss of a majority
+    #[arg(long, value_name = "BOOL", env = "SKEIN_TRUST_UNCHECKED_PEERS", value_parser = clap::builder::FalseyValueParser::new(),
+        num_args = 0..=1, require_equals = true, default_missing_value = "true", hide_possible_values = true)]
+    pub trust_unchecked_peers: Option<bool>,
     /// CA certificate (PEM) that signed the certificates of all peers; turns on mutual TLS between
     /// peers
     #[arg(long, value_name = "FILE", env = "SKEIN_PEER_TLS_CA")]
@@ -202,6 +207,10 @@ pub struct Settings {
     #[arg(long, value_name = "BOOL", env = "SKEIN_LEAD_LAST", value_parser = clap::builder::FalseyValueParser::new(),
         num_args = 0..=1, require_equals = true, default_missing_value = "true", hide_possible_values = true)]
     pub lead_last: Option<bool>,
+    /// This peer's failure zone, and optionally its rack. Plans put a cohort's replicas in
+    /// different zones
+    #[arg(long, value_name = "ZONE[/RACK]", env = "SKEIN_ZONE")]
+    pub zone: Option<String>,
     /// Back up the cell continuously to a directory or to s3://BUCKET/PREFIX
     #[arg(long, value_name = "TARGET", env = "SKEIN_BACKUP_TO")]
     pub backup_to: Option<String>,

@@ -32,3 +32,27 @@ pub fn moment(time: TxClock) -> String {
     const MICROS_MAX: u64 = 253_402_300_799_999_999;
     humantime::format_rfc3339_micros(UNIX_EPOCH + Duration::from_micros(time.0.min(MICROS_MAX))).to_string()
 }
+
+/// Describes how many microseconds one clock is ahead of another, as in "2 min behind".
+pub fn clock_offset(micros: i64) -> String {
+    let side = if 0 < micros { "ahead of" } else { "behind" };
+    let micros = micros.unsigned_abs();
+    let seconds = (micros + 500_000) / 1_000_000;
+    match seconds {
+        0..120 => format!("{:.1} s {side}", micros as f64 / 1e6),
+        120..7_200 => format!("{} min {side}", seconds / 60),
+        7_200..172_800 => format!("{} h {side}", seconds / 3600),
+        _ => format!("{} days {side}", seconds / 86_400),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn clock_offsets_are_told_in_the_unit_that_people_would_use() {
+        let reported = [1_500_000, -130_000_000, 7_200_000_000, 31_535_999_999_000].map(clock_offset);
+        assert_eq!(reported, ["1.5 s ahead of", "2 min behind", "2 h ahead of", "365 days ahead of"]);
+    }
+}

@@ -10,18 +10,20 @@ mod schedule;
 mod spread;
 mod upgrade;
 mod verdict;
+mod zones;
 
 pub use balance::{Balanced, MoveLimit, balance};
 pub use cancel::{Cancellation, cancel};
 pub use plan::{leaders_after, needs_consent, plan};
 pub use reshard::progress;
 pub use schedule::{BalanceRun, BalanceSchedule, Balancing};
-pub use spread::{Over, Proposal, SpreadRequest, propose};
+pub use spread::{Over, Proposal, SpreadRequest, parse_domains, propose};
 pub use upgrade::upgrade_progress;
 pub use verdict::{
     CellProblem, Diagnosis, VoterSet, are_voters_changing, diagnose, explain, is_leader_changing, voter_sets,
     working_peers,
 };
+pub use zones::{sites_in_atlas, zones_at_risk};
 
 use serde_json::{Value, json};
 use skein_model::HostId;

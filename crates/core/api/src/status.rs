@@ -130,6 +130,12 @@ pub struct PeerStatus {
     /// Whether the peer leads a cohort only when no other peer can.
     #[serde(default)]
     pub leads_last: bool,
+    /// The peer's failure domains from largest to smallest, such as its zone and rack.
+    #[serde(default)]
+    pub domains: Vec<String>,
+    /// The capacity by which the peer's share of the data is planned.
+    #[serde(default)]
+    pub capacity_bytes: Option<u64>,
     /// The catalog version that the peer is using.
     pub seen: Option<u64>,
     /// The free space on the peer's drive.
@@ -374,4 +380,14 @@ pub enum FactValue {
     Text(String),
     /// A count for each label.
     Counters(BTreeMap<String, u64>),
+}
+
+/// The cell time, compared with the peers' wall clocks.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct ClockStatus {
+    /// The cell time, in microseconds since the Unix epoch.
+    pub time: u64,
+    /// How far the median wall clock is ahead of the cell time. Zero if they agree.
+    pub step_seconds: i64,
 }

@@ -2,7 +2,7 @@
 //! history that backups need, and the backup from which the cell was restored.
 
 use serde::{Deserialize, Serialize};
-use skein_model::access::AccessState;
+use skein_model::access::{AccessState, GrantTimes};
 use skein_model::limits::SKEW_MAX_MICROS;
 use skein_model::schedule::Keep;
 use skein_model::{HostId, TxClock};
@@ -91,6 +91,8 @@ pub enum BackupChange {
     Expect(ExpectedTarget),
     /// Deregisters the target at this address, on all hosts.
     Forget(String),
+    /// Installs the times of the restored users' grants. Needs cell version 0.10.
+    GrantTimes(GrantTimes),
 }
 
 impl BackupState {

@@ -165,6 +165,11 @@ pub enum Command {
         /// The directories that require the version. They must include those of all members.
         confirmed: BTreeSet<StoreId>,
     },
+    /// Records the failure domains and capacities of peers. Empty fields keep their values. Needs
+    /// cell version 0.10.
+    PutSites(BTreeMap<HostId, crate::state::additions::PeerSite>),
+    /// Records that cell version 0.10 is active at this time, unless a time is already recorded.
+    ActiveSince(TxClock),
 }
 
 /// The catalog's record of a forced recovery.

@@ -4,6 +4,7 @@
 //! entries have the same content. A command either takes effect atomically, or is rejected and
 //! changes nothing.
 
+mod additions;
 mod apps;
 pub mod audit;
 mod backups;
@@ -19,6 +20,7 @@ use crate::command::{
 use crate::content::audit::AuditTrail;
 use crate::content::keys::Keys;
 use crate::content::recent::Recent;
+use crate::state::additions::Additions;
 use crate::state::peer_keys::PeerKeys;
 use crate::state::table_ids::TableIds;
 use crate::state::upgrade::VersionRecord;
@@ -135,6 +137,8 @@ impl Content {
             Command::Advance { opened, steps } => Some(advance(&self.state, index, opened, steps)?),
             Command::Reshard(step) => Some(reshard::advance(&self.state, index, step)?),
             Command::ChangeAccess { change, now } => change_access(&self.state, change, *now)?,
+            Command::PutSites(sites) => additions::put_sites(&self.state, sites)?,
+            Command::ActiveSince(now) => additions::active_since(&self.state, *now)?,
             Command::Present { host, key } => present(&self.state, *host, *key)?,
         };
         let changed = state.is_some();
@@ -192,7 +196,10 @@ fn first_state(before: &CatalogState, index: u64, bootstrap: &Bootstrap) -> Resu
         backups: Default::default(),
         geo: Default::default(),
         apps: Arc::default(),
-        additions: Arc::default(),
+        additions: Arc::new(Additions {
+            is_native: CellVersion::V0_10 <= bootstrap.cell_version,
+            ..Additions::default()
+        }),
     };
     use_schema(&mut state, parse_schema(&bootstrap.schema)?);
     for cohort in &bootstrap.cohorts {
@@ -334,12 +341,20 @@ fn put_schema(
     let managed = schema.check_managed(&before.schema);
     managed
         .and_then(|()| before.geo.check_schema(&schema))
+        .and_then(|()| match before.has(CellVersion::V0_10) {
+            true => before.geo.check_unique_indexes(&schema, (&before.geo, &before.schema)),
+            false => Ok(()),
+        })
         .map_err(|detail| Refusal::BadSchema { detail })?;
     let mut state = before.clone();
     // Increment the schema version even if the text is unchanged, so that every successful request
     // returns a new version.
     state.schema_version += 1;
     Arc::make_mut(&mut state.table_names).follow(&before.schema, &schema, now);
+    let takes_over = |id| before.table_names.taken_over(id) < state.table_names.taken_over(id);
+    if before.has(CellVersion::V0_10) && schema.tables().any(|(_, table)| takes_over(table.id)) {
+        Arc::make_mut(&mut state.additions).name_takeovers += 1;
+    }
     use_schema(&mut state, schema);
     Ok(Some(state))
 }
@@ -378,7 +393,17 @@ fn change_access(
         AccessChange::Expire => access.expire(now),
         AccessChange::NumberUser { name } => access.number_user(name)?,
     };
-    Ok(next.map(|access| CatalogState { access: Arc::new(access), ..before.clone() }))
+    let Some(next) = next else { return Ok(None) };
+    let mut additions = before.additions.clone();
+    if !before.has(CellVersion::V0_10) && next.grants_history() {
+        let detail =
+            "the permission `history` needs cell version 0.10; finalise the upgrade first".to_owned();
+        return Err(AccessRefusal::BadList { detail }.into());
+    } else if before.has(CellVersion::V0_10) && next.list_version() != access.list_version() {
+        Arc::make_mut(&mut additions).grant_times =
+            before.additions.grant_times.after_change(access, &next, now);
+    }
+    Ok(Some(CatalogState { access: Arc::new(next), additions, ..before.clone() }))
 }
 
 fn join(before: &CatalogState, host: HostId, store: StoreId) -> Result<Option<CatalogState>, Refusal> {

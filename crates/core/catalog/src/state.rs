@@ -19,7 +19,7 @@ use crate::state::upgrade::VersionRecord;
 use serde::{Deserialize, Serialize};
 use skein_model::access::AccessState;
 use skein_model::apps::AppState;
-use skein_model::{Atlas, CellVersion, Cohort, HostId, RaftGroupId, RowOp, Schema, SiteId, StoreId};
+use skein_model::{Atlas, CellVersion, Cohort, HostId, RaftGroupId, Schema, SiteId, StoreId};
 use skein_raft::{Lineage, ReplicaAddr};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -216,9 +216,19 @@ impl CatalogState {
     /// Decides whether the cell's replication groups admit a transaction, and sets the fences and
     /// origins of its operations.
     #[inline]
-    pub fn admit(&self, ops: &mut [RowOp]) -> Admission {
+    pub fn admit(&self, tx: &mut skein_model::Transaction) -> Admission {
         let has_groups = self.geo.version != 0 || !self.geo.former.is_empty();
-        if has_groups { self.geo.admit(self.site(), ops) } else { Admission::Allowed }
+        if has_groups {
+            self.geo.admit_transaction(self.site(), &self.schema, tx)
+        } else {
+            Admission::Allowed
+        }
+    }
+
+    /// Increases whenever a request that was checked against the previous catalog may no longer be
+    /// permitted, or may name another table.
+    pub fn authority_version(&self) -> u64 {
+        self.access.version() + self.additions.name_takeovers
     }
 
     /// Whether the formats and commands of a cell version may be used.

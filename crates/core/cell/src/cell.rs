@@ -2,6 +2,7 @@
 
 mod access;
 mod administration;
+mod clock;
 mod decommission;
 mod drives;
 mod features;
@@ -10,6 +11,7 @@ mod handles;
 mod health;
 mod indexes;
 mod monitoring;
+mod outcomes;
 mod reclaim;
 mod recovery;
 mod scans;
@@ -344,7 +346,7 @@ impl Cell {
         loop {
             let routes = router.routes(deadline).await?;
             tx.ops.iter().try_for_each(|op| routes.check_on_disk(op.table))?;
-            let admission = routes.state.admit(&mut tx.ops);
+            let admission = routes.state.admit(&mut tx);
             // Only a first attempt can be rejected here. If the transaction may have run before,
             // its cohort must be asked for the outcome.
             let is_new = !tx.id_from_client && ambiguous.is_none();

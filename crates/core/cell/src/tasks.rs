@@ -28,3 +28,4 @@ pub(crate) mod tokens;
 pub(crate) mod transaction_recovery;
 pub(crate) mod transactions;
 pub(crate) mod upgrade;
+pub(crate) mod zones;

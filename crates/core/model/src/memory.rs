@@ -193,7 +193,7 @@ impl MemoryBudget {
         self.shared.limit.store(bytes, Ordering::Relaxed);
     }
 
-    /// Records whether the whole process exceeds its budget. Fewer heavy requests run while it does.
+    /// Records whether the whole process exceeds its budget. Fewer heavy requests run meanwhile.
     pub fn set_scarce(&self, is_scarce: bool) {
         self.shared.is_scarce.store(is_scarce, Ordering::Relaxed);
     }
@@ -203,7 +203,7 @@ impl MemoryBudget {
         self.shared.is_scarce.load(Ordering::Relaxed)
     }
 
-    /// Registers the task that watches the memory of the process. Only the first call has an effect.
+    /// Registers the task that watches the process's memory. Only the first call has an effect.
     pub fn wake_on_surge(&self, waker: Waker) {
         self.shared.surge_waker.get_or_init(|| waker);
     }

@@ -3,8 +3,11 @@
 use crate::access::add_first_admin;
 use bytes::BytesMut;
 use http::StatusCode;
+use skein_api::operating::{Over, sites_in_atlas};
+use skein_catalog::Command;
+use skein_catalog::state::additions::PeerSite;
 use skein_cell::{HostWeight, PutAtlasError};
-use skein_model::{Atlas, Cohort};
+use skein_model::{Atlas, CellVersion, Cohort};
 use skein_server::View;
 use skein_server::http::headers::RequestHeaders;
 use skein_server::http::json::push_string;
@@ -13,6 +16,7 @@ use skein_server::http::problem::{HttpResult, Kind, Problem};
 use skein_server::http::reply::{JSON, empty, put_version_tag, whole};
 use skein_server::http::request_body::{BodyLimit, RequestBody, read_body};
 use skein_server::http::versions::{FACT_BYTES_MAX, stale, unless_known, version_wanted};
+use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
 pub(crate) fn get(view: &View<'_>, headers: &RequestHeaders<'_>) -> HttpResult {
@@ -24,12 +28,36 @@ pub(crate) async fn put(view: &View<'_>, headers: &RequestHeaders<'_>, body: &mu
     let if_version = version_wanted(headers, "the atlas", view.catalog().shown_atlas().version)?;
     let limit = BodyLimit { what: "An atlas", bytes_max: FACT_BYTES_MAX };
     let body = read_body(view.config(), body, limit, headers.expects_continue).await?;
-    let targets = Atlas::parse_targets(&body)
+    let text = skein_files::read_text_from(&body[..], u64::MAX).map_err(|why| {
+        Problem::new(Kind::InvalidAtlas, format!("The atlas is not text: {why}. Nothing changed."))
+    })?;
+    let targets = Atlas::parse_targets(text.as_bytes())
         .map_err(|why| Problem::new(Kind::InvalidAtlas, format!("{why} Nothing changed.")))?;
+    let sites = sites_in_atlas(&text)
+        .map_err(|why| Problem::new(Kind::InvalidAtlas, format!("Invalid atlas: {why}. Nothing changed.")))?;
     let version = apply(view, targets, if_version).await?;
+    store_sites(view, sites).await?;
     let mut response = empty(StatusCode::OK);
     put_version_tag(&mut response, version);
     Ok(response)
+}
+
+/// Stores the zones and capacities that came with an atlas. A cell that is being upgraded cannot
+/// store them yet, and only plans with them.
+async fn store_sites(view: &View<'_>, sites: Vec<Over>) -> HttpResult<()> {
+    let site = |over| match over {
+        Over::One { host, capacity, domains } => Some((host, PeerSite { domains, capacity })),
+        Over::All => None,
+    };
+    let (sites, cell) = (BTreeMap::from_iter(sites.into_iter().filter_map(site)), view.cell()?);
+    if sites.is_empty() || !cell.state().has(CellVersion::V0_10) {
+        return Ok(());
+    }
+    cell.change_catalog(Command::PutSites(sites), view.deadline()).await.map(drop).map_err(|why| {
+        let detail =
+            format!("The atlas was accepted, but its zones may not be stored: {why}. Send it again.");
+        Problem::new(Kind::OutcomeUnknown, detail)
+    })
 }
 
 /// Sets the target atlas, and returns its version.

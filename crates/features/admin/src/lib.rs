@@ -10,6 +10,7 @@ mod atlas;
 mod audit;
 mod balancer;
 mod catalog_keys;
+mod clock;
 mod console;
 mod ddl;
 mod drives;

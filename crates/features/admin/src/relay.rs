@@ -11,8 +11,8 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use skein_cell::{CallError, Service};
-use skein_model::HostId;
 use skein_model::access::{Action, Principal};
+use skein_model::{HostId, TxClock};
 use skein_server::http::headers::clip;
 use skein_server::http::params::text;
 use skein_server::http::problem::{HttpResult, Kind, Problem};
@@ -36,11 +36,13 @@ pub(crate) enum PeerRequest {
     Drives,
     ChangeDrives(Value),
     Drain(bool),
+    ClockOffset,
+    AcceptTime(TxClock),
 }
 
 impl PeerRequest {
     fn changes(&self) -> bool {
-        matches!(self, PeerRequest::ChangeDrives(_) | PeerRequest::Drain(_))
+        matches!(self, PeerRequest::ChangeDrives(_) | PeerRequest::Drain(_) | PeerRequest::AcceptTime(_))
     }
 
     async fn run(self, view: &View<'_>) -> HttpResult<Value> {
@@ -57,6 +59,11 @@ impl PeerRequest {
             PeerRequest::Jobs => json!(view.cell()?.monitor().jobs()),
             PeerRequest::Drives => json!(view.cell()?.admin().drives().await),
             PeerRequest::ChangeDrives(change) => json!(drives::change(view, &change).await?),
+            PeerRequest::ClockOffset => json!(view.cell()?.admin().clock_offset_micros()),
+            PeerRequest::AcceptTime(now) => {
+                view.cell()?.admin().accept_time(now);
+                Value::Null
+            }
             PeerRequest::Drain(on) => {
                 view.cell()?.admin().drain(on);
                 Value::Null

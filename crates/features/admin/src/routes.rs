@@ -1,8 +1,8 @@
 //! The administration and monitoring routes.
 
 use crate::{
-    access, atlas, audit, catalog_keys, drives, health, jobs, monitor, openapi, peers, schema, status, table,
-    tables, topology,
+    access, atlas, audit, catalog_keys, clock, drives, health, jobs, monitor, openapi, peers, schema, status,
+    table, tables, topology,
 };
 use skein_model::access::Action::{Access, Observe, Operate, Schema};
 use skein_server::handlers::table_names::in_path;
@@ -55,6 +55,7 @@ const SPAN: Parameter = Parameter::query("span", "The time span: 1h or 24h.");
 const AFTER_TIME: Parameter = Parameter::query("after", "Return only lines logged after this timestamp.");
 const FACT: Parameter = Parameter::path("fact", "The name of the node attribute, such as temperature.");
 const EXPIRES_IN: Parameter = Parameter::header("Expires-In", "The TTL, such as 60 or 5m.");
+const STEP: Parameter = Parameter::query("step", "The `stepSeconds` that `/admin/clock` returned.");
 const REVOKE: Parameter =
     Parameter::query("revoke", "Also revoke the host ID permanently. This flag needs no value.");
 const CATEGORY: Parameter = Parameter::path("category", "The category's name.");
@@ -329,6 +330,15 @@ pub(crate) fn routes() -> Vec<Route> {
                  directory.",
             )
             .parameters(&[REQUIRED_HOST, REVOKE]),
+        Route::new(ADMIN, READ, &["/admin/clock"], Needs::OneOf(&[Observe, Operate]), |r| {
+            Box::pin(clock::get(r.view))
+        })
+        .summary("Compare the cell time with the peers' wall clocks."),
+        Route::new(ADMIN, &[Post], &["/admin/clock/accept"], OPERATE, |r| {
+            Box::pin(clock::accept(r.view, r.query))
+        })
+        .summary("Step the cell time to the wall clocks. A step forward expires rows and runs events.")
+        .parameters(&[STEP]),
         Route::new(ADMIN, &[Post], &["/admin/upgrade/finalize"], OPERATE, |r| {
             Box::pin(peers::finalize_upgrade(r.view))
         })

@@ -16,7 +16,9 @@ use skein_cell::{Scan, ScanRequest, ScanWindow, TxOutcome, codec, step_deadline}
 use skein_cohort::RequestError;
 use skein_model::access::{Action, TableRef};
 use skein_model::large::{CHUNK_BYTES, Extent, LargeManifest, SavedChunk, UploadId};
-use skein_model::{ContentType, Expect, KeyRange, Pick, RowOp, TableId, Ttl, TxClock, Value, WriteOp};
+use skein_model::{
+    CellVersion, ContentType, Expect, KeyRange, Pick, RowOp, TableId, Ttl, TxClock, Value, WriteOp,
+};
 use std::collections::VecDeque;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
@@ -329,7 +331,13 @@ impl Upload {
     /// Replaces the upload record in the same transaction as `ops`. Adds a hold on the row unless
     /// `ops` already includes one.
     async fn commit(&mut self, record: UploadRecord, mut ops: Vec<RowOp>) -> Result<(), UploadError> {
-        ops.insert(0, self.record_op(&record));
+        let mut record_op = self.record_op(&record);
+        let frees_space =
+            !ops.is_empty() && ops.iter().all(|op| matches!(op.op, WriteOp::Delete | WriteOp::Hold));
+        if frees_space && self.cell.state().has(CellVersion::V0_10) {
+            record_op.expect.push(Expect::Upkeep);
+        }
+        ops.insert(0, record_op);
         if ops.iter().all(|op| op.table != self.row.table) {
             ops.push(self.row.hold());
         }

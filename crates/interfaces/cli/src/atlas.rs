@@ -20,16 +20,14 @@ use skein_api::operating::{
     self, Cancellation, PlanError, Proposal, SpreadRequest, atlas_json, cancel, needs_consent, plan,
 };
 use skein_api::status::{CellStatus, CohortState};
-use skein_model::{Atlas, Cohort, HostId};
-use std::collections::{BTreeMap, BTreeSet};
+use skein_model::{CellVersion, HostId};
+use std::collections::BTreeMap;
 use std::fmt::Write as _;
-use std::io::{self, IsTerminal as _, Read as _};
+use std::io::{self, IsTerminal as _};
 use std::time::Duration;
 
 /// The status polling interval while watching a move.
 const WATCH_EVERY: Duration = Duration::from_millis(500);
-/// The maximum size of an atlas file, in bytes.
-const ATLAS_BYTES_MAX: u64 = 1 << 20;
 /// How long to keep watching a move if the server does not respond.
 const SILENCE_MAX: Duration = Duration::from_secs(60);
 
@@ -53,14 +51,14 @@ pub async fn run(args: AtlasArgs) -> Result<Exit, CliError> {
         AtlasVerb::Plan { wanted, json } => {
             let given = read_wanted(&wanted)?;
             let status = fetch(&mut admin, &args.admin, what).await?;
-            let Proposal { targets, advice } = given.map_or_else(|| propose(&status, &wanted), Ok)?;
+            let proposal = given.map_or_else(|| propose(&status, &wanted), Ok)?;
             match json {
-                true => output::out(atlas_json(&targets)),
-                false => output::out(plan(&status, &targets).trim_end()),
+                true => output::out(proposal.to_json()),
+                false => output::out(plan(&status, &proposal.targets).trim_end()),
             }
             // Advice goes to standard error: standard output is JSON that may be redirected to a
             // file.
-            advice.iter().for_each(output::err);
+            proposal.advice.iter().for_each(output::err);
             Ok(Exit::Done)
         }
         AtlasVerb::Apply { wanted, yes, detach } => {
@@ -76,7 +74,7 @@ pub async fn run(args: AtlasArgs) -> Result<Exit, CliError> {
             let Cancellation { targets, message, is_settling } =
                 cancel(&status).map_err(|e| trouble(Exit::Failed, "cannot cancel the change", e))?;
             if let Some(targets) = targets {
-                put(&mut admin, &args.admin, &targets, status.atlas_version).await?;
+                put(&mut admin, &args.admin, &atlas_json(&targets), status.atlas_version).await?;
             }
             let next =
                 if is_settling { "; `skein atlas watch` shows when all cohorts are settled" } else { "" };
@@ -92,17 +90,22 @@ async fn apply(
     admin: &mut Connection,
     args: &AdminArgs,
     status: &CellStatus,
-    Proposal { targets, advice }: Proposal,
+    proposal: Proposal,
     yes: bool,
     detach: bool,
 ) -> Result<Exit, CliError> {
-    output::out(plan(status, &targets).trim_end());
+    let Proposal { targets, advice, sites } = &proposal;
+    output::out(plan(status, targets).trim_end());
     advice.iter().for_each(output::err);
-    if !yes && needs_consent(status, &targets) && !confirmed()? {
+    let stores_sites = status.cohorts.is_empty() || Some(CellVersion::V0_10) <= status.catalog.cell_version;
+    if !sites.is_empty() && !stores_sites {
+        output::err("the cell cannot store zones and capacities until `skein upgrade finalize`");
+    }
+    if !yes && needs_consent(status, targets) && !confirmed()? {
         output::out("nothing changed");
         return Ok(Exit::Done);
     }
-    put(admin, args, &targets, status.atlas_version).await?;
+    put(admin, args, &proposal.to_json(), status.atlas_version).await?;
     if detach {
         output::out("the cell accepted the atlas; `skein atlas watch` shows the progress");
         return Ok(Exit::Done);
@@ -117,26 +120,18 @@ fn read_wanted(wanted: &Wanted) -> Result<Option<Proposal>, CliError> {
         return Ok(None);
     }
     let wrong = || CliError::new(Exit::Config, "cannot read the new atlas");
-    let bytes = match (&wanted.hosts[..], &wanted.file) {
-        ([], Some(file)) if file.as_os_str() == "-" => {
-            let mut bytes = Vec::new();
-            let read = io::stdin().take(ATLAS_BYTES_MAX).read_to_end(&mut bytes);
-            read.map_err(|e| wrong().because("cannot read standard input").because_of(&e))?;
-            bytes
-        }
-        ([], Some(file)) => std::fs::read(file)
+    let text = match (&wanted.hosts[..], &wanted.file) {
+        ([], Some(file)) => skein_files::read_text(file)
             .map_err(|e| wrong().because(format!("cannot read {}", file.display())).because_of(&e))?,
-        (hosts, _) => json!([{ "hosts": hosts.iter().map(HostId::to_string).collect::<Vec<_>>() }])
-            .to_string()
-            .into_bytes(),
+        (hosts, _) => {
+            json!([{ "hosts": hosts.iter().map(HostId::to_string).collect::<Vec<_>>() }]).to_string()
+        }
     };
     let example = match wanted.hosts.is_empty() {
         true => r#"use JSON such as [{"hosts":["0x1","0x2","0x3"]}]"#,
         false => "use a list such as --hosts 0x1,0x2,0x3",
     };
-    let cohorts = Atlas::parse_targets(&bytes).map_err(|e| wrong().because(e).next(example))?;
-    let targets = cohorts.iter().map(|cohort: &Cohort| cohort.target().clone()).collect();
-    Ok(Some(Proposal { targets, advice: None }))
+    Proposal::parse(&text).map(Some).map_err(|e| wrong().because(e).next(example))
 }
 
 /// Proposes an atlas for `--spread`.
@@ -153,14 +148,14 @@ fn trouble(exit: Exit, what: &str, error: PlanError) -> CliError {
 async fn put(
     admin: &mut Connection,
     args: &AdminArgs,
-    targets: &[BTreeSet<HostId>],
+    atlas: &serde_json::Value,
     version: u64,
 ) -> Result<(), CliError> {
     let what = "cannot change the atlas";
     let call = Call::new(Method::PUT, "/admin/atlas")
         .header("if-match", format!("\"{version}\""))
         .header("content-type", "application/json")
-        .body(atlas_json(targets).to_string());
+        .body(atlas.to_string());
     let response = admin.call(call).await.map_err(|e| {
         unreachable(args, what, &e).next(
             "the change may have been accepted; \
@@ -373,6 +368,7 @@ impl ProgressDisplay {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::collections::BTreeSet;
 
     fn targets(of: &[&[u64]]) -> Vec<BTreeSet<HostId>> {
         of.iter().map(|hosts| hosts.iter().map(|host| HostId(*host)).collect()).collect()

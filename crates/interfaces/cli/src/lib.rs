@@ -12,6 +12,7 @@ pub mod args;
 pub mod atlas;
 pub mod audit;
 pub mod client;
+pub mod clock;
 pub mod error;
 pub mod export;
 pub mod geo;

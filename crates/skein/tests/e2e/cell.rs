@@ -1,16 +1,20 @@
 //! Tests of multi-process cells, from the perspective of administrators and applications.
 
+mod access_lease;
 mod addresses;
 mod apps;
+mod backup_history;
 mod backup_watch;
 pub mod backups;
 mod balance;
 mod commands;
 mod dashboards;
 mod demo;
+mod etcd;
 mod finding;
 mod geo;
 mod hails;
+mod history_permission;
 mod indexes;
 mod large;
 mod leases;
@@ -28,3 +32,4 @@ mod tickets;
 mod tls;
 mod upgrades;
 mod walkthrough;
+mod zones;

@@ -12,5 +12,7 @@ mod http;
 mod imports;
 mod load;
 mod operations;
+mod outcomes;
 mod regions;
+mod retention;
 mod space;

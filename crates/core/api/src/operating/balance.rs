@@ -117,7 +117,7 @@ fn replicas_if_calm(status: &CellStatus) -> Result<usize, PlanError> {
 pub fn balance(status: &CellStatus, spread: &[String], limit: MoveLimit) -> Result<Balanced, PlanError> {
     let replicas = Some(replicas_if_calm(status)?);
     let request = SpreadRequest { spread: peers_of(status, spread)?, replicas, cohorts: None };
-    let Proposal { targets: goal, advice } = propose(status, &request)?;
+    let Proposal { targets: goal, advice, .. } = propose(status, &request)?;
     let now = shares(status, BYTES_MIN);
     let stored: f64 = now.iter().map(|share| share.bytes as f64 * share.hosts.len() as f64).sum();
     let percent = |targets: &[BTreeSet<HostId>]| {

@@ -182,6 +182,10 @@ fn obstacles(status: &CellStatus, targets: &[BTreeSet<HostId>]) -> String {
             if then == 1 { "no peer failures".to_owned() } else { count(then / 2, "peer failure") }
         );
     }
+    let zones = status.peers.iter().filter_map(|it| Some((it.host, it.domains.first()?.as_str()))).collect();
+    for (zone, cohorts) in super::zones_at_risk(&zones, targets) {
+        let _ = writeln!(text, "warning: the loss of zone {zone} would stop {}", count(cohorts, "cohort"));
+    }
     for wanted in targets.iter().flatten().collect::<BTreeSet<_>>() {
         let _ = match status.peers.iter().find(|peer| peer.host == *wanted) {
             None => writeln!(

@@ -5,10 +5,11 @@ use super::PlanError;
 use crate::alerts::AlertKind;
 use crate::format::size;
 use crate::status::{CellStatus, CohortStatus, Health};
-use skein_model::HostId;
 use skein_model::atlas::spread::{Share, Site, SpreadError, resized, spread};
 use skein_model::number::parse_bytes;
+use skein_model::{Atlas, HostId};
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
 use std::str::FromStr;
 
 /// Minimum weight of a cohort, in bytes. The current size of a nearly empty cohort does not predict
@@ -25,17 +26,19 @@ const REPLICAS: usize = 3;
 const ADVISED_REPLICAS_MAX: usize = 9;
 /// The maximum depth of failure domains. Placement recurses once per level.
 const DOMAINS_MAX: usize = 8;
+/// The maximum length of a peer's failure domains, which the catalog stores.
+const DOMAINS_BYTES_MAX: usize = 256;
 
 /// A `--spread` argument, which selects the peers that will hold replicas.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Over {
-    /// All healthy peers that are not draining, with equal capacity.
+    /// All healthy peers that are not draining.
     All,
     /// One peer: `HOST[=CAPACITY][@ZONE[/RACK…]]`.
     One {
         /// The host ID.
         host: HostId,
-        /// The capacity in bytes. `None` if all peers have equal capacity.
+        /// The capacity in bytes, if it is given.
         capacity: Option<u64>,
         /// See [`Site::domains`].
         domains: Vec<String>,
@@ -55,20 +58,37 @@ impl FromStr for Over {
         let wrong =
             |text| format!("the capacity of {host} is invalid: {text:?}; use a size such as 512MiB or 2GB");
         let capacity = capacity.map(|text| parse_bytes(text).ok_or_else(|| wrong(text))).transpose()?;
-        let domains: Vec<String> = domains.split('/').map(str::to_owned).collect();
-        if text.contains('@') && domains.iter().any(String::is_empty) {
-            return Err(format!(
-                "{text:?} contains an empty failure domain; use the form {host}@zone1/rack3"
-            ));
-        }
-        if DOMAINS_MAX < domains.len() {
-            return Err(format!(
-                "{host} has {} levels of failure domains; use at most {DOMAINS_MAX}",
-                domains.len()
-            ));
-        }
-        let domains = if text.contains('@') { domains } else { Vec::new() };
+        let domains = if text.contains('@') { parse_domains(domains)? } else { Vec::new() };
         Ok(Over::One { host, capacity, domains })
+    }
+}
+
+impl fmt::Display for Over {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Over::One { host, capacity, domains } = self else { return f.write_str("all") };
+        write!(f, "{host}")?;
+        capacity.iter().try_for_each(|bytes| write!(f, "={bytes}"))?;
+        if domains.is_empty() { Ok(()) } else { write!(f, "@{}", domains.join("/")) }
+    }
+}
+
+/// Parses failure domains of the form `ZONE[/RACK…]`.
+///
+/// # Errors
+///
+/// Describes a name that is empty, too long or unprintable, or too many levels.
+pub fn parse_domains(text: &str) -> Result<Vec<String>, String> {
+    let domains: Vec<String> = text.split('/').map(|it| it.trim().to_owned()).collect();
+    if domains.iter().any(String::is_empty) {
+        Err(format!("{text:?} contains an empty failure domain; use the form zone1/rack3"))
+    } else if DOMAINS_MAX < domains.len() {
+        Err(format!("{text:?} has {} levels of failure domains; use at most {DOMAINS_MAX}", domains.len()))
+    } else if DOMAINS_BYTES_MAX < text.len() || text.contains(char::is_control) {
+        Err(format!(
+            "the failure domains of a peer must be at most {DOMAINS_BYTES_MAX} bytes of printable text"
+        ))
+    } else {
+        Ok(domains)
     }
 }
 
@@ -93,6 +113,30 @@ pub struct Proposal {
     /// A hint listing the peers that would hold no data, and the flags that would put them to use.
     /// `None` if all peers are used.
     pub advice: Option<String>,
+    /// The peers whose zones or capacities the cell should store with this atlas.
+    pub sites: Vec<Over>,
+}
+
+impl Proposal {
+    /// Reads an atlas that a user has written.
+    ///
+    /// # Errors
+    ///
+    /// Describes what is wrong with the JSON.
+    pub fn parse(json: &str) -> Result<Proposal, String> {
+        let cohorts = Atlas::parse_targets(json.as_bytes()).map_err(|why| why.to_string())?;
+        let targets = cohorts.iter().map(|cohort| cohort.target().clone()).collect();
+        Ok(Proposal { targets, advice: None, sites: super::sites_in_atlas(json)? })
+    }
+
+    /// The atlas as JSON. The first cohort carries the zones and capacities.
+    pub fn to_json(&self) -> serde_json::Value {
+        let mut json = super::atlas_json(&self.targets);
+        if let Some(first) = json.get_mut(0).filter(|_| !self.sites.is_empty()) {
+            first["spread"] = self.sites.iter().map(Over::to_string).collect();
+        }
+        json
+    }
 }
 
 /// Proposes the hosts of each cohort.
@@ -137,7 +181,8 @@ pub fn propose(status: &CellStatus, wanted: &SpreadRequest) -> Result<Proposal, 
         PlanError::new(error, next)
     })?;
     let advice = advice(&now, &sites, replicas, &targets);
-    Ok(Proposal { targets, advice })
+    let has_site = |it: &&Over| matches!(it, Over::One { capacity, domains, .. } if capacity.is_some() || !domains.is_empty());
+    Ok(Proposal { targets, advice, sites: wanted.spread.iter().filter(has_site).cloned().collect() })
 }
 
 /// The largest possible number of replicas. The number must be odd, and each replica needs its own
@@ -177,7 +222,8 @@ fn advice(now: &[Share], sites: &[Site], replicas: usize, targets: &[BTreeSet<Ho
     })
 }
 
-/// Resolves `--spread` to peers with capacity and failure domains.
+/// Resolves `--spread` to peers with capacity and failure domains. What it omits comes from the
+/// catalog.
 pub(super) fn sites(status: &CellStatus, over: &[Over]) -> Result<Vec<Site>, PlanError> {
     let text = |over: &Over| matches!(over, Over::One { capacity: Some(_), .. });
     if over.iter().any(text) && !over.iter().all(text) {
@@ -200,6 +246,16 @@ pub(super) fn sites(status: &CellStatus, over: &[Over]) -> Result<Vec<Site>, Pla
                 let site = |host: &HostId| Site { host: *host, capacity: 1, domains: Vec::new() };
                 sites.extend(well.difference(&named).map(site));
             }
+        }
+    }
+    let peers: BTreeMap<HostId, _> = status.peers.iter().map(|peer| (peer.host, peer)).collect();
+    let stored_capacity = |site: &Site| peers.get(&site.host)?.capacity_bytes;
+    // Capacities are relative, so the stored ones apply only if every peer has one.
+    let uses_stored = !over.iter().any(text) && sites.iter().all(|site| stored_capacity(site).is_some());
+    for site in &mut sites {
+        site.capacity = stored_capacity(site).filter(|_| uses_stored).unwrap_or(site.capacity);
+        if let Some(peer) = peers.get(&site.host).filter(|_| site.domains.is_empty()) {
+            site.domains.clone_from(&peer.domains);
         }
     }
     Ok(sites)
@@ -277,6 +333,19 @@ mod tests {
         assert!(deep(DOMAINS_MAX).is_ok());
         assert!(deep(DOMAINS_MAX + 1).unwrap_err().contains("at most 8"));
         assert!("north".parse::<Over>().unwrap_err().contains("valid examples"));
+    }
+
+    #[test]
+    fn zones_travel_with_the_atlas_and_later_plans_respect_them() {
+        let peers = ["0x1", "0x2", "0x3", "0x4"].map(|host| (host, "healthy", false));
+        let mut status = status(&[], &peers);
+        let first = propose(&status, &over(&["1=2TB@a/r1", "2=2TB@a/r2", "3=1TB@b", "4=1TB@c"])).unwrap();
+        assert_eq!(Proposal::parse(&first.to_json().to_string()).unwrap().sites, first.sites);
+        for (peer, zone) in status.peers.iter_mut().zip(["a", "a", "b", "c"]) {
+            peer.domains = vec![zone.to_owned()];
+        }
+        let later = propose(&status, &over(&["all"])).unwrap().targets;
+        assert!(later.iter().all(|hosts| hosts.is_superset(&[3, 4].map(HostId).into())), "{later:?}");
     }
 
     #[test]

@@ -415,8 +415,8 @@ pub fn explain(kind: AlertKind) -> (&'static str, &'static str) {
             "free or add disk space; set `retain` on the tables whose history you need",
         ),
         AlertKind::ZoneAtRisk => (
-            "a cohort has more replicas in one zone than necessary",
-            "run `skein atlas balance`, or apply an atlas that spreads the replicas over the zones",
+            "a majority of a cohort's replicas is in one zone, although there are enough zones",
+            "run `skein atlas apply --spread all`",
         ),
         AlertKind::BackupLate => (
             "backups are failing, or are more than a minute behind",

@@ -117,7 +117,12 @@ fn describe(command: &Command, before: &CatalogState) -> Option<(AuditSubject, S
         Command::RequireVersion(version) => {
             about(AuditSubject::Members, format!("requested finalisation of the upgrade to {version}"))
         }
+        Command::PutSites(sites) => {
+            let hosts = Vec::from_iter(sites.keys().map(HostId::to_string));
+            about(AuditSubject::Atlas, format!("zones and capacities of {}", hosts.join(", ")))
+        }
         Command::Join { .. }
+        | Command::ActiveSince(_)
         | Command::ActivateVersion { .. }
         | Command::Present { .. }
         | Command::Backups(_)

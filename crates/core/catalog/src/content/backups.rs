@@ -2,6 +2,8 @@
 
 use crate::backups::BackupChange;
 use crate::state::CatalogState;
+use skein_model::CellVersion;
+use std::sync::Arc;
 
 /// The maximum number of pins. If the limit is exceeded, the pin that expires first is evicted.
 const PINS_MAX: usize = 64;
@@ -29,6 +31,10 @@ pub(super) fn change(before: &CatalogState, change: &BackupChange) -> Option<Cat
             state.backups.expected.push(target.clone());
         }
         BackupChange::Forget(address) => state.backups.expected.retain(|it| it.address != *address),
+        BackupChange::GrantTimes(times) => {
+            Arc::make_mut(&mut state.additions).grant_times = times.clone();
+            return before.has(CellVersion::V0_10).then_some(state);
+        }
     }
     (state.backups != before.backups).then_some(state)
 }

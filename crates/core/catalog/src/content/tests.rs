@@ -171,6 +171,19 @@ fn the_majority_of_a_cohort_cannot_be_forgotten() {
 }
 
 #[test]
+fn a_name_that_passes_to_another_table_outdates_the_requests_of_stale_peers() {
+    let mut replica = Replica::bootstrapped(&[&[1]]);
+    std::sync::Arc::make_mut(&mut replica.content.state).cell_version = VersionRecord::at(CellVersion::V0_10);
+    let texts = ["table a { id: 1; };", "table b { id: 1; };", "table a { id: 2; };", "table a { id: 2; };"];
+    let versions = texts.map(|text| {
+        let now = TxClock(1 + replica.content.state.schema_version);
+        replica.command(Command::PutSchema { text: text.into(), if_version: None, now }).unwrap();
+        replica.content.state.authority_version()
+    });
+    assert_eq!(versions, [0, 0, 1, 1]);
+}
+
+#[test]
 fn a_schema_is_checked_and_counted() {
     let mut replica = Replica::bootstrapped(&[&[1]]);
     let put = |text: &str, if_version| Command::PutSchema {

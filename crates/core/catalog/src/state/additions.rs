@@ -4,8 +4,9 @@
 use crate::state::upgrade::VersionRecord;
 use serde::de::{Error as _, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use skein_model::access::GrantTimes;
 use skein_model::version::next;
-use skein_model::{CellVersion, HostId};
+use skein_model::{CellVersion, HostId, TxClock};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -13,8 +14,25 @@ use std::sync::Arc;
 /// active, so the commands that change it are gated.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Additions {
-    /// The failure zone of each peer that has one.
-    pub zones: BTreeMap<HostId, String>,
+    /// Whether the cell was created at this version or a later one, rather than upgraded.
+    pub is_native: bool,
+    /// When the version was first seen to be active. `None` for the first moments.
+    pub active_since: Option<TxClock>,
+    /// The number of schema changes that have given a table's name to another table.
+    pub name_takeovers: u64,
+    /// What placement knows about each peer.
+    pub sites: BTreeMap<HostId, PeerSite>,
+    /// When each permission to read was granted.
+    pub grant_times: GrantTimes,
+}
+
+/// Where a peer stands, and how much it can hold.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PeerSite {
+    /// The failure domains from largest to smallest, such as zone and rack.
+    pub domains: Vec<String>,
+    /// The capacity in bytes.
+    pub capacity: Option<u64>,
 }
 
 /// The start of an encoded catalog.
@@ -56,7 +74,10 @@ impl<'de> Deserialize<'de> for Head {
                 } else {
                     fields.next_element()?
                 };
-                Ok(Head { version, additions: additions.ok_or_else(|| A::Error::missing_field("additions"))? })
+                Ok(Head {
+                    version,
+                    additions: additions.ok_or_else(|| A::Error::missing_field("additions"))?,
+                })
             }
         }
         from.deserialize_tuple(3, Fields)

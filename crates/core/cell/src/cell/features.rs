@@ -93,8 +93,8 @@ impl Cell {
         Box::pin(self.peer.client.request(host, service, body, deadline))
     }
 
-    /// The wall clock time. Use this for timers instead of [`Cell::now`], which runs seconds ahead
-    /// on a follower.
+    /// The cell time, which follows the wall clock but not its steps. Use this for timers instead
+    /// of [`Cell::now`], which runs seconds ahead on a follower.
     pub fn wall(&self) -> TxClock {
         TxClock(self.peer.wall())
     }

@@ -152,6 +152,27 @@ impl Monitor {
         Ok(try_join_all(router.places_of(Slice::ALL)?.into_iter().map(list)).await?.concat())
     }
 
+    /// The oldest timestamp at which all cohorts can read a table, and the time of its last purge
+    /// (zero if there was none). Requires cell version 0.10.
+    pub async fn horizon(
+        &self,
+        table: TableId,
+        deadline: Instant,
+    ) -> Result<(TxClock, TxClock), RequestError> {
+        let router = &self.peer.router;
+        let ask = |place: Place| async move {
+            match router.ask(&place, RowRequest::Horizon(table, place.slice), None, deadline, None).await? {
+                RowResponse::Horizon(oldest, purged) => Ok((oldest, purged)),
+                other => Err(unexpected(&other)),
+            }
+        };
+        let (mut oldest, mut purged) = (TxClock::ZERO, TxClock::ZERO);
+        for found in try_join_all(router.places_of(Slice::ALL)?.into_iter().map(ask)).await? {
+            (oldest, purged) = (oldest.max(found.0), purged.max(found.1));
+        }
+        Ok((oldest, purged))
+    }
+
     /// Waits until a local replica can serve reads at a timestamp. Returns false if the deadline
     /// passes.
     pub async fn await_closed(

@@ -162,6 +162,8 @@ impl Cell {
             };
             peer.gossip.publish(fact::HTTP, Some(peer.options.share_http_addr.clone()));
             peer.gossip.publish(fact::NAME, peer.options.name.clone());
+            peer.gossip
+                .publish(fact::DOMAINS, Some(peer.options.domains.join("/")).filter(|it| !it.is_empty()));
             peer.gossip.publish(fact::LEADS_LAST, peer.options.lead_last.then(|| "1".into()));
             peer.gossip.publish(fact::BUILD, Some(peer.options.build.clone()));
             peer.gossip.publish(fact::VERSION, Some(peer.options.supported_version.to_string()));
@@ -199,6 +201,7 @@ impl Cell {
         self.start_job(tasks::tokens::ExpireTokens);
         self.start_job(tasks::upgrade::FinalizeUpgrade::default());
         self.start_job(tasks::facts::ExpireFacts);
+        self.start_job(tasks::zones::CheckZones::default());
         if let Some(gossip) = gossip {
             locked(&peer.tasks).push(gossip);
             if let Some(lan) = lan.map(Arc::new) {
@@ -255,6 +258,7 @@ impl Cell {
         wanted.network = options.network.clone();
         wanted.tls.clone_from(&options.tls);
         wanted.secret.clone_from(&options.secret);
+        wanted.trusts_unchecked_peers = options.trusts_unchecked_peers;
         wanted.build = options.build.as_str().into();
         let transport = Transport::start(wanted, PeerServer::new(&self.peer)).await?;
         if let Some(guess) = guess {

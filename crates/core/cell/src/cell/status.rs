@@ -207,8 +207,17 @@ impl Monitor {
             let cohorts = state.known_groups().filter(|known| known.hosts.contains(&host)).count();
             let leads = leaders.iter().filter(|leader| **leader == Some(host)).count();
             let own_addr = peer.client.transport().map(|transport| transport.advertised_addr().to_string());
+            let site = state.additions.sites.get(&host).cloned().unwrap_or_default();
+            // Before the first atlas, there is no catalog that could hold the zone.
+            let announced = if is_me { Some(&options.domains) } else { facts.map(|it| &it.domains) };
             PeerStatus {
                 host,
+                domains: if site.domains.is_empty() {
+                    announced.cloned().unwrap_or_default()
+                } else {
+                    site.domains
+                },
+                capacity_bytes: site.capacity,
                 name: if is_me { options.name.clone() } else { view.names.get(&host).cloned() },
                 store: state.members.get(&host).copied().or(is_me.then_some(options.store)),
                 is_me,

@@ -1,46 +1,22 @@
-//! Clock skew detection: compares this machine's wall clock with the clocks of the connected peers.
-//!
-//! Each clock is represented by its *origin*: the time that it showed, or would have shown, when
-//! this process started. An origin changes only when the clock is adjusted, so every local reading
-//! can be checked without contacting other peers. If the local clock jumps, the next reading
-//! detects the jump before an incorrect time is used.
-//!
-//! **The cell's time** is the median of all known clocks. With an even number of clocks, the lower
-//! median is used, because a clock that is ahead does irreversible harm, whereas one that is behind
-//! does not. If two peers disagree, the one with the later clock is therefore considered wrong.
+//! The peer's clocks: reads the wall clock and the elapsed time, and derives the cell time from
+//! them by the rules in [`crate::rules::cell_time`].
 
+use crate::rules::cell_time::{CellTime, OFFSET_MAX, Reading};
 use skein_cohort::WallClock;
 use skein_model::locked;
 use skein_model::planted::{self, Bug};
 use skein_model::{HostId, TxClock};
 use skein_raft::SuspendClock;
 use skein_transport::ClockReading;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-/// The maximum tolerated offset from the cell's time.
-const OFF_MICROS: i64 = 1_000_000;
-/// A reading that took longer than this is used only if no better reading is available.
-const WITHIN_MAX: Duration = Duration::from_millis(250);
-/// How long a more precise reading is preferred over a newer one.
-const RENEW_AFTER: Duration = Duration::from_secs(30);
-/// How long a reading of a peer's clock remains valid. This can be long, because machines measure
-/// elapsed time accurately.
-const KNOWN_FOR: Duration = Duration::from_secs(600);
-
-/// The clock of one peer.
-#[derive(Debug, Clone, Copy)]
-struct PeerClock {
-    /// The time that the peer's clock showed when this process started, in microseconds since the
-    /// Unix epoch.
-    origin: i64,
-    within: Duration,
-    at: Instant,
-}
+/// The wall clock is used unchanged while it is within this many microseconds of the cell time.
+const FOLLOWED_WITHIN: i64 = 50_000;
 
 /// The known clocks.
 pub(crate) struct Clocks {
@@ -48,12 +24,14 @@ pub(crate) struct Clocks {
     suspended: Option<SuspendClock>,
     suspended_before: Duration,
     began: Instant,
-    peers: Mutex<BTreeMap<HostId, PeerClock>>,
-    /// `from` and `to` bound the median clock origin, based on the other peers' clocks. If the
-    /// local clock's origin lies between them, the local clock is the median.
-    from: AtomicI64,
-    to: AtomicI64,
+    time: Mutex<CellTime>,
+    /// A copy of [`CellTime::origin`].
+    origin: AtomicI64,
+    /// `origin` plus the time spent suspended until the last update, which saves two clock readings
+    /// while the wall clock is right.
+    awake_origin: AtomicI64,
     off: AtomicBool,
+    outvoted: AtomicBool,
     debounce: Mutex<Debounce>,
     compared: Notify,
 }
@@ -67,15 +45,17 @@ impl Clocks {
         settled_after: Duration,
     ) -> Arc<Clocks> {
         let suspended_before = suspended.as_ref().map_or(Duration::ZERO, |clock| clock());
+        let (origin, began) = (signed(wall()), Instant::now());
         Arc::new(Clocks {
             wall,
             suspended,
             suspended_before,
-            began: Instant::now(),
-            peers: Mutex::default(),
-            from: AtomicI64::new(i64::MIN),
-            to: AtomicI64::new(i64::MAX),
+            began,
+            time: Mutex::new(CellTime::new(origin)),
+            origin: AtomicI64::new(origin),
+            awake_origin: AtomicI64::new(origin),
             off: AtomicBool::new(false),
+            outvoted: AtomicBool::new(false),
             debounce: Mutex::new(Debounce::new(settled_after)),
             compared: Notify::new(),
         })
@@ -87,22 +67,24 @@ impl Clocks {
         let _ = tokio::time::timeout(within, self.compared.notified()).await;
     }
 
-    /// The uncorrected local clock reading.
+    /// The uncorrected wall clock reading.
     pub(crate) fn shown(&self) -> u64 {
         (self.wall)()
     }
 
-    /// The local clock reading, or the cell's time if the local clock is skewed. Cheap to call.
+    /// The reading of this peer's steady clock, which other peers compare with theirs.
+    pub(crate) fn steady(&self) -> u64 {
+        unsigned(locked(&self.time).steady() + self.passed(Instant::now()))
+    }
+
+    /// The cell time. Cheap to call.
     pub(crate) fn now(&self) -> u64 {
-        let shown = self.shown();
-        let (from, to) = self.bounds();
-        if (from, to) == (i64::MIN, i64::MAX) || planted::is(Bug::TrustedClock) {
+        let (shown, now) = (self.shown(), Instant::now());
+        let expected = self.awake_origin.load(Ordering::Relaxed) + micros(now - self.began);
+        if (signed(shown) - expected).abs() <= FOLLOWED_WITHIN || planted::is(Bug::TrustedClock) {
             return shown;
         }
-        let passed = self.passed(Instant::now());
-        let own = signed(shown) - passed;
-        let cells = own.max(from).min(to);
-        if (own - cells).abs() <= OFF_MICROS { shown } else { u64::try_from(cells + passed).unwrap_or(0) }
+        unsigned(self.origin.load(Ordering::Relaxed) + self.passed(now))
     }
 
     /// Returns a closure that calls [`Clocks::now`].
@@ -111,9 +93,19 @@ impl Clocks {
         Arc::new(move || clocks.now())
     }
 
-    /// Whether this machine's clock was wrong at the last check.
+    /// Whether the wall clock differed from the cell time at the last check.
     pub(crate) fn is_off(&self) -> bool {
         self.off.load(Ordering::Relaxed)
+    }
+
+    /// Whether the wall clock is known to be wrong, because those of the other peers agree with the
+    /// cell time.
+    pub(crate) fn is_outvoted(&self) -> bool {
+        self.outvoted.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn set_outvoted(&self, is_outvoted: bool) {
+        self.outvoted.store(is_outvoted, Ordering::Relaxed);
     }
 
     /// The time used for retention. `None` until the clocks have agreed for long enough.
@@ -122,63 +114,61 @@ impl Clocks {
             return Some(TxClock(self.shown()));
         }
         let now = Instant::now();
-        let origin = self.lock(&self.debounce).settled(now)?;
+        let origin = locked(&self.debounce).settled(now)?;
         u64::try_from(origin + self.passed(now)).ok().map(TxClock)
     }
 
     /// Records a reading of a peer's clock.
-    pub(crate) fn learn(&self, host: HostId, reading: ClockReading) {
-        let origin = signed(reading.wall) - self.passed(reading.at);
-        let new = PeerClock { origin, within: reading.within, at: reading.at };
-        let mut peers = self.lock(&self.peers);
-        peers.retain(|_, known| reading.at <= known.at + KNOWN_FOR);
-        let keep = peers.get(&host).is_some_and(|known| {
-            reading.at < known.at + RENEW_AFTER && known.within.max(WITHIN_MAX) < new.within
-        });
-        if !keep {
-            peers.insert(host, new);
-        }
-        let mut origins: Vec<i64> = peers.values().map(|known| known.origin).collect();
-        origins.sort_unstable();
-        let (from, to) = between(&origins);
-        self.from.store(from, Ordering::Relaxed);
-        self.to.store(to, Ordering::Relaxed);
+    pub(crate) fn learn(&self, host: HostId, ClockReading { wall, at, within }: ClockReading) {
+        let elapsed = self.passed(at);
+        let reading = Reading { origin: signed(wall) - elapsed, error: micros(within), elapsed };
+        self.update(|time| time.learn(host, reading));
         self.compared.notify_one();
     }
 
-    /// Checks the local clock. Returns how far it is ahead of the cell's time in microseconds, and
-    /// the number of clocks compared.
-    pub(crate) fn look(&self) -> (i64, usize) {
-        let now = Instant::now();
-        let own = signed(self.shown()) - self.passed(now);
-        let (from, to) = self.bounds();
-        let cells = own.max(from).min(to);
-        self.lock(&self.debounce).see(now, cells);
-        let offset = own - cells;
-        // Hysteresis: a skewed clock must return to within half the limit before it is considered
-        // correct again.
-        let limit = if self.is_off() { OFF_MICROS / 2 } else { OFF_MICROS };
-        self.off.store(limit < offset.abs(), Ordering::Relaxed);
-        (offset, 1 + self.lock(&self.peers).len())
+    /// How far the wall clock is ahead of the cell time, in microseconds.
+    pub(crate) fn offset(&self) -> i64 {
+        signed(self.shown()) - self.passed(Instant::now()) - self.origin.load(Ordering::Relaxed)
     }
 
-    fn bounds(&self) -> (i64, i64) {
-        (self.from.load(Ordering::Relaxed), self.to.load(Ordering::Relaxed))
+    /// Adjusts the steady clock, and checks the wall clock. `members` is the number of peers in the
+    /// cell. Returns the [offset](Clocks::offset), and the number of clocks compared.
+    pub(crate) fn look(&self, members: usize) -> (i64, usize) {
+        let now = Instant::now();
+        let elapsed = self.passed(now);
+        self.update(|time| time.adjust(elapsed, signed(self.shown()) - elapsed, members));
+        locked(&self.debounce).see(now, self.origin.load(Ordering::Relaxed));
+        let offset = self.offset();
+        // Hysteresis: a skewed clock must return to within half the limit before it is considered
+        // correct again.
+        let limit = if self.is_off() { OFFSET_MAX / 2 } else { OFFSET_MAX };
+        self.off.store(limit < offset.abs(), Ordering::Relaxed);
+        (offset, locked(&self.time).clocks())
+    }
+
+    /// Steps the cell time on this peer.
+    pub(crate) fn accept(&self, now: TxClock) {
+        let elapsed = self.passed(Instant::now());
+        self.update(|time| time.accept(elapsed, signed(now.0) - elapsed, signed(self.shown()) - elapsed));
+    }
+
+    fn update(&self, change: impl FnOnce(&mut CellTime)) {
+        let mut time = locked(&self.time);
+        change(&mut time);
+        let origin = time.origin();
+        self.origin.store(origin, Ordering::Relaxed);
+        self.awake_origin.store(origin + micros(self.slept()), Ordering::Relaxed);
+    }
+
+    /// How long the machine has been suspended since this process started.
+    fn slept(&self) -> Duration {
+        self.suspended.as_ref().map_or(Duration::ZERO, |clock| clock().saturating_sub(self.suspended_before))
     }
 
     /// Microseconds from the start of this process to `at`, including time in which the machine was
     /// suspended.
     fn passed(&self, at: Instant) -> i64 {
-        let slept = self
-            .suspended
-            .as_ref()
-            .map_or(Duration::ZERO, |clock| clock().saturating_sub(self.suspended_before));
-        let passed = at.saturating_duration_since(self.began) + slept;
-        i64::try_from(passed.as_micros()).unwrap_or(i64::MAX)
-    }
-
-    fn lock<'a, T>(&self, mutex: &'a Mutex<T>) -> MutexGuard<'a, T> {
-        locked(mutex)
+        micros(at.saturating_duration_since(self.began) + self.slept())
     }
 }
 
@@ -187,12 +177,12 @@ fn signed(micros: u64) -> i64 {
     i64::try_from(micros).unwrap_or(i64::MAX).min(i64::MAX / 2)
 }
 
-/// The two origins between which the median lies after this machine's clock is added. `others` is
-/// in ascending order.
-fn between(others: &[i64]) -> (i64, i64) {
-    let middle = others.len() / 2;
-    let below = middle.checked_sub(1).and_then(|at| others.get(at));
-    (below.copied().unwrap_or(i64::MIN), others.get(middle).copied().unwrap_or(i64::MAX))
+fn unsigned(micros: i64) -> u64 {
+    u64::try_from(micros).unwrap_or(0)
+}
+
+fn micros(length: Duration) -> i64 {
+    signed(length.as_secs().saturating_mul(1_000_000).saturating_add(length.subsec_micros().into()))
 }
 
 /// Tracks the earliest recent origin of the cell's time, so that a forward jump takes effect only
@@ -262,18 +252,6 @@ mod tests {
         clocks.learn(HostId(host), reading);
     }
 
-    #[test]
-    fn the_median_counts_and_of_an_even_number_the_earlier_half() {
-        let with = |own: i64, others: &[i64]| {
-            let (from, to) = between(others);
-            own.max(from).min(to)
-        };
-        assert_eq!(with(7, &[]), 7);
-        assert_eq!((with(7, &[5]), with(3, &[5])), (5, 3));
-        assert_eq!((with(7, &[1, 5]), with(3, &[1, 5]), with(0, &[1, 5])), (5, 3, 1));
-        assert_eq!((with(9, &[1, 5, 8]), with(4, &[1, 5, 8]), with(0, &[1, 5, 8])), (5, 4, 1));
-    }
-
     #[tokio::test(start_paused = true)]
     async fn a_clock_that_the_majority_contradicts_is_not_believed_from_its_first_wrong_reading_on() {
         let (clocks, own, began) = clocks();
@@ -284,20 +262,27 @@ mod tests {
             own.store(wrong, Ordering::Relaxed);
             tokio::time::advance(seconds(60)).await;
             assert!(clocks.now().abs_diff(truth()) < 10, "{wrong}");
-            assert_eq!(clocks.look().0.signum(), wrong.signum());
+            assert_eq!(clocks.look(3).0.signum(), wrong.signum());
             assert!(clocks.is_off());
         }
-        own.store(SECOND / 3, Ordering::Relaxed);
-        clocks.look();
+        own.store(SECOND / 100, Ordering::Relaxed);
+        clocks.look(3);
         assert!(!clocks.is_off());
-        assert_eq!(
-            clocks.now(),
-            truth() + SECOND as u64 / 3,
-            "small differences are left to the hybrid clock"
-        );
+        assert_eq!(clocks.now(), truth() + SECOND as u64 / 100);
         // One skewed clock out of three has no effect either.
         hears(&clocks, 2, began, 365 * DAY);
-        assert_eq!(clocks.now(), truth() + SECOND as u64 / 3);
+        assert_eq!(clocks.now(), truth() + SECOND as u64 / 100);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_time_of_a_suspension_counts_at_once() {
+        let slept = Arc::new(AtomicI64::new(0));
+        let (for_wall, for_suspension) = (slept.clone(), slept.clone());
+        let wall = move || START + for_wall.load(Ordering::Relaxed) as u64;
+        let suspended = move || Duration::from_micros(for_suspension.load(Ordering::Relaxed) as u64);
+        let clocks = Clocks::new(Arc::new(wall), Some(Arc::new(suspended)), seconds(3600));
+        slept.store(3 * DAY, Ordering::Relaxed);
+        assert_eq!((clocks.now(), clocks.look(1).0), (START + 3 * DAY as u64, 0));
     }
 
     #[tokio::test(start_paused = true)]
@@ -305,21 +290,25 @@ mod tests {
         let (clocks, own, _) = clocks();
         let step = async |rounds: u32| {
             for _ in 0..rounds {
-                clocks.look();
+                clocks.look(3);
                 tokio::time::advance(seconds(10)).await;
             }
             clocks.settled().map(|time| time.0 as i64 - START as i64)
         };
+        let accept = |offset: i64| {
+            own.store(offset, Ordering::Relaxed);
+            clocks.accept(TxClock(clocks.shown()));
+        };
         assert_eq!(step(359).await, None);
         assert_eq!(step(2).await, Some(3610 * SECOND));
-        own.store(2 * DAY, Ordering::Relaxed);
+        accept(2 * DAY);
         assert_eq!(step(350).await, Some(7110 * SECOND), "not yet");
-        own.store(0, Ordering::Relaxed);
+        accept(0);
         assert_eq!(step(360).await, Some(10_710 * SECOND), "it was wrong");
-        own.store(30 * DAY, Ordering::Relaxed);
+        accept(30 * DAY);
         let after = step(380).await;
         assert_eq!(after, Some(30 * DAY + 14_510 * SECOND), "it has lasted");
-        own.store(0, Ordering::Relaxed);
+        accept(0);
         assert_eq!(step(1).await, Some(14_520 * SECOND));
     }
 }

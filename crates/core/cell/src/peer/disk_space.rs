@@ -79,6 +79,11 @@ impl DiskSpace {
         self.full().map(|(since, _)| since.elapsed())
     }
 
+    /// The free bytes beyond the reserve. Negative if the drive is full.
+    pub(crate) fn room(&self) -> i128 {
+        i128::from(self.free.load(Ordering::Relaxed)) - i128::from(self.reserve)
+    }
+
     /// Whether `bytes` more bytes can be written without using the reserve.
     pub(crate) fn has_room_for(&self, bytes: u64) -> bool {
         bytes <= self.free.load(Ordering::Relaxed).saturating_sub(self.reserve)

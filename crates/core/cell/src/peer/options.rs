@@ -58,6 +58,8 @@ pub struct CellOptions {
     pub find_ttl: Option<u8>,
     /// The secret shared by all peers. Without `tls`, a peer must prove knowledge of it to connect.
     pub secret: Option<Secret>,
+    /// See [`skein_transport::Options::trusts_unchecked_peers`].
+    pub trusts_unchecked_peers: bool,
     /// The name of this release, for the status pages.
     pub build: String,
     /// The newest cell version that this peer supports. Only tests change it.
@@ -138,6 +140,10 @@ pub struct CellOptions {
     pub confirm_reads: bool,
     /// Whether this peer leads only the cohorts that no other peer can lead.
     pub lead_last: bool,
+    /// This peer's failure domains, such as its zone and rack. If empty, the catalog's are kept.
+    pub domains: Vec<String>,
+    /// The default retention is shortened only on a drive with at least this much history.
+    pub shortened_history_bytes_min: u64,
     /// The wall clock, in microseconds since the Unix epoch.
     pub wall: skein_cohort::WallClock,
     /// How long a clock must run without adjustment before retention relies on it.
@@ -185,6 +191,7 @@ impl CellOptions {
             hail_file: None,
             find_ttl: None,
             secret: None,
+            trusts_unchecked_peers: false,
             build: env!("CARGO_PKG_VERSION").into(),
             supported_version: CellVersion::supported(),
             name: None,
@@ -219,6 +226,8 @@ impl CellOptions {
             suspend_clock: None,
             confirm_reads: true,
             lead_last: false,
+            domains: Vec::new(),
+            shortened_history_bytes_min: 4 << 20,
             wall: Arc::new(wall_clock),
             clock_settles_after: Duration::from_secs(3600),
             wait_for_decisions: false,

@@ -20,7 +20,9 @@ impl PeerState {
         // Report relayed connections without the usual delay. Otherwise the cell would briefly look
         // healthy, and a waiting drain would approve stopping the relay.
         let mut alerts = self.alerts.list();
-        alerts.retain(|alert| alert.kind != AlertKind::PeerRelayed && self.client.versions.has(alert.kind.since()));
+        alerts.retain(|alert| {
+            alert.kind != AlertKind::PeerRelayed && self.client.versions.has(alert.kind.since())
+        });
         alerts.extend(self.client.relay_alerts());
         HostReport { led: self.led(), alerts }
     }

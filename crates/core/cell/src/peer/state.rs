@@ -133,8 +133,8 @@ impl PeerState {
         locked(&self.speeds)
     }
 
-    /// The wall clock in microseconds since the Unix epoch. If this machine's clock is wrong, the
-    /// other peers' clocks are used instead.
+    /// The cell time in microseconds since the Unix epoch. It equals the wall clock, unless that
+    /// has stepped or disagrees with the other peers.
     pub(crate) fn wall(&self) -> u64 {
         self.clocks.now()
     }
@@ -163,6 +163,6 @@ impl PeerState {
     /// Whether this peer should avoid leadership because it is draining, is about to stop, or has a
     /// skewed clock.
     pub(crate) fn leads_nothing(&self) -> bool {
-        self.gossip.leads_nothing() || self.clocks.is_off()
+        self.gossip.leads_nothing() || self.clocks.is_outvoted()
     }
 }

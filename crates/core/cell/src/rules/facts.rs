@@ -21,6 +21,8 @@ pub(crate) mod fact {
     pub(crate) const HTTP: &str = "http";
     /// The peer's display name.
     pub(crate) const NAME: &str = "peer.name";
+    /// The failure domains that the peer was started with, as `ZONE/RACK`.
+    pub(crate) const DOMAINS: &str = "peer.zone";
     /// The release that the peer is running.
     pub(crate) const BUILD: &str = "build";
     /// The newest cell version that the peer supports.
@@ -36,6 +38,8 @@ pub(crate) mod fact {
     /// "1" while the peer is unfit to lead because its disk is full, hung, failed or much slower
     /// than other peers' disks.
     pub(crate) const BAD_DISK: &str = "disk.full";
+    /// "1" while history with the default retention is filling one of the peer's drives.
+    pub(crate) const DISK_TIGHT: &str = "disk.tight";
     /// "1" while the peer's wall clock is skewed.
     pub(crate) const CLOCK_OFF: &str = "clock.off";
     /// The process start time, in decimal microseconds since the Unix epoch. Distinguishes two
@@ -44,8 +48,11 @@ pub(crate) mod fact {
 
     /// Whether a key belongs to the peer or to the gossip protocol.
     pub(crate) fn is_reserved(key: &str) -> bool {
-        [HTTP, NAME, BUILD, VERSION, SEEN, DRAIN, LEADS_LAST, DISK_FREE, BAD_DISK, CLOCK_OFF, BEGAN]
-            .contains(&key)
+        [
+            HTTP, NAME, DOMAINS, BUILD, VERSION, SEEN, DRAIN, LEADS_LAST, DISK_FREE, BAD_DISK, DISK_TIGHT,
+            CLOCK_OFF, BEGAN,
+        ]
+        .contains(&key)
             || key.starts_with("flock.")
     }
 }

@@ -182,7 +182,8 @@ pub(crate) struct RowCall {
     pub(crate) group: RaftGroupId,
     /// How long the sender will wait for a response.
     pub(crate) timeout: Duration,
-    /// The version of the users and permissions against which the sender checked the request.
+    /// The [version](skein_catalog::CatalogState::authority_version) against which the sender
+    /// checked the request.
     pub(crate) access: u64,
     /// Whether the sender's catalog still assigns the rows to another cohort.
     pub(crate) ahead: bool,
@@ -192,7 +193,7 @@ pub(crate) struct RowCall {
 
 impl RowCall {
     /// Rejects a client request if it was authorised against an older access list than this peer
-    /// has, because the user's permission may since have been revoked. Requests that finish
+    /// has, or may have used a name that has passed to another table. Requests that finish
     /// existing work or keep the cell running are exempt.
     pub(crate) fn check_access(&self, known: u64) -> Result<(), RequestError> {
         let is_for_a_client = self.request.begins()
@@ -311,6 +312,8 @@ pub(crate) enum RowRequest {
     Tables(TxClock, Slice),
     /// Extends the sliding TTL of the row version with this timestamp, and reads the current state.
     ExtendTtl(TableId, Bytes, TxClock),
+    /// Asks for a table's oldest readable timestamp in a slice. Requires cell version 0.10.
+    Horizon(TableId, Slice),
 }
 
 impl RowRequest {
@@ -518,6 +521,8 @@ pub(crate) enum RowResponse {
     WrittenInMemory(TxOutcome, Option<Value>),
     /// The response to [`RowRequest::Tables`].
     Tables(Vec<TableId>),
+    /// The response to [`RowRequest::Horizon`]: the horizon, and the time of the last purge.
+    Horizon(TxClock, TxClock),
 }
 
 impl From<Changes> for RowResponse {

@@ -1,4 +1,4 @@
-//! Raises alerts about clock skew, and about rows with timestamps in the future.
+//! Raises alerts about clock skew and clock steps, and about rows with timestamps in the future.
 
 use crate::peer::gossip::fact;
 use crate::peer::handle::Cell;
@@ -6,6 +6,7 @@ use crate::peer::jobs::JobReport;
 use crate::peer::state::PeerState;
 use crate::tasks::runner::{Job, JobResult, Next};
 use skein_api::alerts::AlertKind;
+use skein_api::format::clock_offset;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -26,21 +27,29 @@ impl Job for CompareClocks {
 
     async fn step(&mut self, cell: &Cell, report: &JobReport) -> JobResult {
         let peer = &cell.peer;
-        let (offset, clocks) = peer.clocks.look();
+        let (offset, clocks) = peer.clocks.look(peer.catalog_state().members.len());
         metrics::gauge!("skein_clock_offset_seconds").set(offset as f64 / 1e6);
         report.progress(format_args!("{} ms from the median of {clocks} clocks", offset / 1000));
         let off = peer.clocks.is_off();
         if std::mem::replace(&mut self.reported, off) != off {
             peer.gossip.publish(fact::CLOCK_OFF, off.then(|| "1".to_owned()));
         }
+        let (others_off, others) = {
+            let view = peer.gossip.look();
+            let off = view.peers.iter().filter(|(_, it)| it.clock_off).map(|(host, _)| *host);
+            (Vec::from_iter(off), view.peers.len())
+        };
+        let has_stepped = off && 1 + others < 2 * (1 + others_off.len());
+        peer.clocks.set_outvoted(off && !has_stepped);
         let mut wrong = BTreeMap::new();
-        if off {
-            wrong.insert(peer.me().host.to_string(), describe(offset, clocks));
-        }
-        for (host, _) in peer.gossip.look().peers.iter().filter(|(_, it)| it.clock_off) {
-            let what = "the peer's clock differs from the other peers' clocks by more than a second, so the peer will \
+        if has_stepped {
+            peer.alerts.raise(AlertKind::ClockStepped, "cell", describe_step(offset));
+        } else {
+            peer.alerts.clear(AlertKind::ClockStepped, "cell");
+            let what = "the peer's clock differs from the cell time by more than a second, so the peer will \
                  not lead any cohort; next: correct the clock";
-            wrong.insert(host.to_string(), what.to_owned());
+            wrong.extend(others_off.iter().map(|host| (host.to_string(), what.to_owned())));
+            wrong.extend(off.then(|| (peer.me().host.to_string(), describe(offset, clocks))));
         }
         peer.alerts.set(AlertKind::ClockOff, wrong);
         peer.check_times();
@@ -48,10 +57,18 @@ impl Job for CompareClocks {
     }
 }
 
+/// The text of the alert for wall clocks that are `offset` microseconds ahead of the cell time.
+fn describe_step(offset: i64) -> String {
+    format!(
+        "the wall clock is {} the cell time, which has not followed its step; TTLs, locks and delays \
+         continue by elapsed time; next: correct the clock or, if it is right, run `skein clock accept`",
+        clock_offset(offset)
+    )
+}
+
 /// The text of the alert for a clock that is `offset` microseconds ahead of the median.
 fn describe(offset: i64, clocks: usize) -> String {
-    let by = length(offset.unsigned_abs());
-    let side = if 0 < offset { "ahead of" } else { "behind" };
+    let by = clock_offset(offset);
     let whose = match clocks {
         2 => "the other peer's clock; either may be wrong, and with only two clocks Skein trusts the \
              earlier one"
@@ -59,20 +76,9 @@ fn describe(offset: i64, clocks: usize) -> String {
         _ => format!("the median of the {clocks} known clocks"),
     };
     format!(
-        "this machine's clock is {by} {side} {whose}; this peer is using the other peers' time and will \
+        "this machine's clock is {by} {whose}; this peer is using the other peers' time and will \
          not lead any cohort; next: correct the wrong clock, for example with `chronyc makestep`"
     )
-}
-
-/// Formats a duration in human-readable units.
-fn length(micros: u64) -> String {
-    let seconds = (micros + 500_000) / 1_000_000;
-    match seconds {
-        0..120 => format!("{:.1} s", micros as f64 / 1e6),
-        120..7_200 => format!("{} min", seconds / 60),
-        7_200..172_800 => format!("{} h", seconds / 3600),
-        _ => format!("{} days", seconds / 86_400),
-    }
 }
 
 impl PeerState {
@@ -85,22 +91,11 @@ impl PeerState {
             return self.alerts.clear(AlertKind::TimesAhead, "rows");
         }
         let detail = format!(
-            "the newest stored timestamp is {} ahead of the clock: either a clock was ahead earlier, or \
+            "the newest stored timestamp is {} the clock: either a clock was ahead earlier, or \
              this clock is behind; new rows get even later timestamps, and rows with a TTL may have \
              expired early; next: correct the clock if it is wrong, then run `skein rewind --expired`",
-            length(ahead)
+            clock_offset(i64::try_from(ahead).unwrap_or(i64::MAX))
         );
         self.alerts.raise(AlertKind::TimesAhead, "rows", detail);
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn lengths_are_told_in_the_unit_that_people_would_use() {
-        let reported = [1_500_000, 130_000_000, 7_200_000_000, 31_535_999_999_000].map(length);
-        assert_eq!(reported, ["1.5 s", "2 min", "2 h", "365 days"]);
     }
 }

@@ -3,6 +3,8 @@
 //!
 //! Each replica then frees the space independently; see `tasks/reclaim.rs`.
 
+mod pressure;
+
 use crate::peer::drives::Drive;
 use crate::peer::handle::Cell;
 use crate::peer::jobs::JobReport;
@@ -11,6 +13,7 @@ use crate::rules::api::TxOutcome;
 use crate::rules::table_events::DroppedTable;
 use crate::tasks::runner::{Job, JobResult, Next};
 use crate::tasks::transactions;
+use pressure::DiskPressure;
 use skein_api::alerts::AlertKind;
 use skein_cohort::{Cohort, RequestError};
 use skein_model::ages::Ages;
@@ -45,6 +48,7 @@ pub(crate) struct ApplyRetention {
     /// The reference instant from which `ages` is measured.
     began: Option<Instant>,
     ages: BTreeMap<RaftGroupId, Ages>,
+    pressure: DiskPressure,
 }
 
 impl Job for ApplyRetention {
@@ -97,6 +101,7 @@ impl Job for ApplyRetention {
             }
             None => peer.alerts.clear(AlertKind::GroupStuck, "restore"),
         }
+        self.pressure.measure(peer, &state.schema, &cohorts);
         self.ages.retain(|group, _| cohorts.iter().any(|(it, _)| it == group));
         for (group, cohort) in &cohorts {
             self.ages.entry(*group).or_default().pass(cohort.close_at_once().unwrap_or_default(), now);
@@ -117,12 +122,15 @@ impl Job for ApplyRetention {
                     _ => ages.oldest_readable(retain, clock, now),
                 };
                 let deadline = Instant::now() + RAISE_WITHIN;
+                let latest = ages.before(pressure::KEPT_MIN, now);
+                let shortened = self.pressure.horizons(peer, &state.schema, (group, &cohort), latest);
                 let unless_pinned = |table: Option<TableId>, retain| {
                     // Neither `keep` nor a shortage of space releases these tombstones, because
                     // they are the only record of acknowledged deletions.
                     if table == Some(REPLICATED_TOMBSTONES) && !planted::is(Bug::EarlyTombstone) {
                         return oldest(retain).min(state.geo.replicated_until());
                     }
+                    let early = table.and_then(|it| shortened.get(&it)).copied().unwrap_or_default();
                     let table = table.map(|table| table.owner_of_chunks().unwrap_or(table));
                     let is_backed_up =
                         table.is_none_or(|it| it != GEO_PROGRESS && state.schema.is_backed_up(it));
@@ -131,7 +139,7 @@ impl Job for ApplyRetention {
                     let groups = state.geo.of_table(table).filter(|_| keeps_for_groups).map(|group| {
                         group.pinned.max(oldest(Retain::Micros(group.document.kept_for().as_micros() as u64)))
                     });
-                    groups.chain(is_backed_up.then_some(pinned)).fold(oldest(retain), TxClock::min)
+                    groups.chain(is_backed_up.then_some(pinned)).fold(oldest(retain).max(early), TxClock::min)
                 };
                 let raised = cohort.raise_horizons(&tables, &unless_pinned, over, deadline).await;
                 match raised.and(purge_old_tables(peer, &cohort, &oldest, deadline).await) {

@@ -360,17 +360,20 @@ async fn a_timestamp_from_a_cohort_that_is_ahead_is_valid_on_every_peer_and_in_e
     let (ahead, behind) = (key_in(0), key_in(1));
     peers.put(1, &behind, "1").await;
     // All clocks jump, the first cohort issues a timestamp, and the clocks are corrected.
-    (1..=3).for_each(|host| peers.set_clock(host, HOUR));
-    peers.restart(2).await;
-    peers.restart(3).await;
-    peers.restart(1).await;
+    let step = |peers: &mut Peers, by: i64| {
+        for host in 1..=3 {
+            peers.set_clock(host, by);
+            peers.cell(host).admin().accept_time(TxClock(now() + by as u64));
+        }
+    };
+    step(&mut peers, HOUR);
     let mut issued = TxClock::ZERO;
     let began = std::time::Instant::now();
     while issued.0 < now() + HOUR as u64 / 2 {
         assert!(began.elapsed() < Duration::from_secs(60), "the clock did not jump");
         issued = peers.put(1, &ahead, "2").await;
     }
-    (1..=3).for_each(|host| peers.set_clock(host, 0));
+    step(&mut peers, 0);
     // This peer has no replicas, so a restart discards everything that it has observed.
     peers.restart(3).await;
     let read = |at| peers.cell(3).read(TABLE, behind.clone().into(), Some(at), soon());

@@ -270,7 +270,7 @@ async fn times_rise_and_reads_stay_true_while_the_wall_clock_jumps() {
 async fn a_time_too_far_ahead_is_refused_and_changes_nothing() {
     let dir = tempfile::tempdir().unwrap();
     let cell = Cell::open(options(dir.path(), &Wall::new())).await.unwrap();
-    let far = TxClock(START + 10_000_000);
+    let far = TxClock(START + 600_000_000);
     let error = cell.read(T, Bytes::from_static(b"k"), Some(far), soon()).await.unwrap_err();
     assert_matches!(error, RequestError::FutureTime(_));
     let mut tx = put(&cell, "k", "1");
@@ -395,8 +395,6 @@ async fn history_goes_with_the_retention_of_its_table_and_stays_readable_until_t
     let first = commit(&cell, put(&cell, "k", "1")).await;
     let second = commit(&cell, put(&cell, "k", "2")).await;
     assert_eq!(get(&cell, "k", Some(first)).await, Some((first, Bytes::from_static(b"1"))));
-    // Horizons advance in steps of at least one second.
-    wall.set(START + 2_000_000);
     let oldest = loop {
         match cell.read(T, Bytes::from_static(b"k"), Some(first), soon()).await {
             Err(RequestError::Gone { oldest }) => break oldest,
@@ -447,7 +445,6 @@ async fn a_condition_on_a_version_whose_deletion_is_forgotten_is_stale_all_the_s
     cell.admin().put_schema("table short { id: 1; retain: 1s; };", None, soon()).await.unwrap();
     let seen = commit(&cell, put(&cell, "k", "1")).await;
     commit(&cell, batch(&cell, vec![("k", WriteOp::Delete)])).await;
-    wall.set(START + 2_000_000);
     while !matches!(
         cell.read(T, Bytes::from_static(b"k"), Some(seen), soon()).await,
         Err(RequestError::Gone { .. })

@@ -183,6 +183,22 @@ impl Cohort {
         Ok(tables)
     }
 
+    /// The oldest timestamp at which a table is readable now, and the time of its last purge (zero
+    /// if there was none).
+    pub async fn horizon_of(
+        &self,
+        table: TableId,
+        slice: Slice,
+        deadline: Instant,
+    ) -> Result<(TxClock, TxClock), RequestError> {
+        self.check_opened(|owned| owned.covers(slice))?;
+        let (_, rows) = self.read_time(At::Present, deadline).await?;
+        let oldest = rows.horizon(table);
+        let purged = rows.table_state(table).map_or(TxClock::ZERO, |state| state.purged());
+        self.check_owned(|owned| owned.covers(slice))?;
+        Ok((oldest, purged))
+    }
+
     /// Calls `read` once all writes up to the scan's timestamp are applied, and protects the
     /// history at that timestamp from garbage collection.
     async fn with_chunk<T, F>(

@@ -315,7 +315,9 @@ pub(super) fn latest_possible(
         | Expect::VersionNotIn(_)
         | Expect::Reserved(_)
         | Expect::StandsFor(_)
+        | Expect::CausedBy(_)
         | Expect::NoTriggers
+        | Expect::Upkeep
         | Expect::NotBefore(_)
         | Expect::Expired(_)
         | Expect::Precedes(_) => None,

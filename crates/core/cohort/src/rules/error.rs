@@ -149,8 +149,9 @@ pub enum RequestError {
         /// The reason.
         detail: String,
     },
-    /// The peer that checked the user's permissions has an older access list than the leader.
-    #[error("users or permissions have changed, and this peer has not received the change yet")]
+    /// The peer that checked the user's permissions has an older access list or older table names
+    /// than the leader.
+    #[error("permissions or table names have changed, and this peer has not received the change yet")]
     StaleAccess,
     /// The table has been dropped, and has not yet been restored or purged.
     #[error("table {table} has been dropped")]

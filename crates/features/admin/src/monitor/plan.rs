@@ -7,7 +7,7 @@ use serde_json::value::RawValue;
 use serde_json::{Value, json};
 use skein_api::operating::{self, BalanceSchedule, Proposal, SpreadRequest};
 use skein_api::status::CellStatus;
-use skein_model::{Atlas, Cohort};
+use skein_model::Cohort;
 use skein_server::View;
 use skein_server::http::headers::RequestHeaders;
 use skein_server::http::problem::{HttpResult, Kind, Problem};
@@ -69,10 +69,9 @@ fn planned(
     status: &CellStatus,
     PlanBody { atlas, spread, replicas, cohorts }: PlanBody,
 ) -> HttpResult<Value> {
-    let Proposal { targets, advice } = match atlas {
+    let proposal = match atlas {
         Some(atlas) if spread.is_empty() && replicas.or(cohorts).is_none() => {
-            let cohorts = Atlas::parse_targets(atlas.get().as_bytes()).map_err(invalid)?;
-            Proposal { targets: cohorts.iter().map(|cohort| cohort.target().clone()).collect(), advice: None }
+            Proposal::parse(atlas.get()).map_err(invalid)?
         }
         None if PEERS_MAX < spread.len() || Some(REPLICAS_MAX) < replicas => {
             return Err(invalid(format!(
@@ -91,13 +90,14 @@ fn planned(
             ));
         }
     };
+    let Proposal { targets, advice, .. } = &proposal;
     Ok(json!({
         "atlasVersion": status.atlas_version,
-        "atlas": operating::atlas_json(&targets),
-        "leaders": operating::leaders_after(status, &targets),
-        "text": operating::plan(status, &targets),
+        "atlas": proposal.to_json(),
+        "leaders": operating::leaders_after(status, targets),
+        "text": operating::plan(status, targets),
         "advice": advice,
-        "needsConsent": operating::needs_consent(status, &targets),
+        "needsConsent": operating::needs_consent(status, targets),
     }))
 }
 

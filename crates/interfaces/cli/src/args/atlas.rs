@@ -106,8 +106,8 @@ pub struct BalanceArgs {
     /// Maximum amount of data to copy per run, as a percentage of the total size of all replicas
     #[arg(long, value_name = "PERCENT", default_value = "5%")]
     pub move_max: MoveLimit,
-    /// Peers to balance, each given as HOST[=CAPACITY][@ZONE[/RACK]]. List them if their capacities
-    /// or zones differ, because the cell does not store earlier --spread values
+    /// Peers to balance, each given as HOST[=CAPACITY][@ZONE[/RACK]]. Omitted capacities and zones
+    /// are those that the cell has stored
     #[arg(long, value_name = "PEER|all", value_delimiter = ',', default_value = "all")]
     pub spread: Vec<String>,
     /// Show the schedule and the result of the last run

@@ -169,7 +169,7 @@ pub struct RestoreArgs {
     /// Number of cohorts in the new cell, a power of two [default: the same as in the backup]
     #[arg(long, value_name = "N", conflicts_with_all = ["table", "name", "replace"], value_parser = parse_cohorts)]
     pub cohorts: Option<usize>,
-    /// Also restore the row history since the last full backup, subject to each table's retention
+    /// Also restore the history of tables with the default retention, since the last full backup
     #[arg(long, conflicts_with_all = ["table", "name", "replace"])]
     pub history: bool,
     /// Exclude these parts of the cell from the restore
@@ -178,6 +178,9 @@ pub struct RestoreArgs {
     /// Restore even if the target has backups from the future; fencing tokens may then decrease
     #[arg(long, conflicts_with_all = ["table", "name", "replace"])]
     pub ignore_clock: bool,
+    /// Restore the users even if newer backups are unreadable; revoked tokens may be valid again
+    #[arg(long, conflicts_with_all = ["table", "name", "replace"])]
+    pub outdated_users: bool,
     /// Take the IDs of the new cell and of its first host from this new ticket
     #[arg(long, value_name = "FILE", conflicts_with_all = ["table", "name", "replace"])]
     pub join: Option<PathBuf>,

@@ -48,7 +48,15 @@ async fn once(admin: &mut Connection, args: &AdminArgs, wanted: BalanceArgs) -> 
         balance(&status, &wanted.spread, wanted.move_max).map_err(|e| trouble(Exit::Failed, what, e))?;
     output::out(summary);
     let Some(targets) = targets else { return Ok(Exit::Done) };
-    apply(admin, args, &status, Proposal { targets, advice: None }, wanted.yes, wanted.detach).await
+    apply(
+        admin,
+        args,
+        &status,
+        Proposal { targets, advice: None, sites: Vec::new() },
+        wanted.yes,
+        wanted.detach,
+    )
+    .await
 }
 
 fn show(Balancing { schedule, next, last }: Balancing) {
@@ -56,7 +64,7 @@ fn show(Balancing { schedule, next, last }: Balancing) {
         None => output::out("balancing is off; to enable it, run `skein atlas balance --daily-at 03:00`"),
         Some(BalanceSchedule { at, move_max, spread }) => {
             let peers = match spread == ["all"] {
-                true => "all peers, ignoring capacities and zones".to_owned(),
+                true => "all peers".to_owned(),
                 false => spread.join(","),
             };
             output::out(format_args!(

@@ -1,5 +1,6 @@
 //! Tests of replication groups whose cells are real processes.
 
+mod apps;
 mod checks;
 mod clients;
 mod commands;

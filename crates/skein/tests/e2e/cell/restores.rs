@@ -271,5 +271,6 @@ fn a_restore_reports_what_a_damaged_newest_manifest_hides() {
     let cell = newest.iter().nth_back(2).unwrap().to_str().unwrap();
     assert!(restore(3, "damaged", &[]).contains(&format!("{cell}, last backed up at")));
     assert!(ends(5, &["backup", "verify", &target, "--from-cell", cell]).contains("restore --at"));
-    assert!(restore(0, "damaged", &["--from-cell", cell]).contains("revoked tokens will be valid again"));
+    assert!(restore(3, "damaged", &["--from-cell", cell]).contains("would be valid again"));
+    restore(0, "damaged", &["--from-cell", cell, "--outdated-users"]);
 }

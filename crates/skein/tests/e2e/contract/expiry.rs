@@ -159,9 +159,9 @@ fn a_read_only_table_does_not_stop_the_repair_of_the_others() {
     }
     assert!(command(&["table", "set", "a", "--writes", "no"]).status.success());
     let get = |target| ask(&server.http, "GET", target, &[], b"");
-    clock.set("+60d");
+    clock.step("+60d", &server);
     within(|| (get("/b?pick=between&count").json()["count"] == 2).then_some(()));
-    clock.set("+0");
+    clock.step("+0", &server);
     let output = within(|| Some(command(&["rewind", "--expired"])).filter(|it| !it.status.success()));
     assert!(said(&output).contains("cannot rewind table a"), "{}", said(&output));
     assert_eq!([get("/a/k").status, get("/b/k").status], [404, 200]);
@@ -182,13 +182,13 @@ fn rows_that_a_bulk_deletion_would_have_deleted_are_not_restored() {
         send("DELETE", &format!("/table/{table}?prefix="), "");
         ["a", "b"].map(|key| written(&send("PUT", &format!("/table/{table}?key={key}"), "1")))[0]
     });
-    clock.set("+60d");
+    clock.step("+60d", &server);
     let versions = |table| send("GET", &format!("/table/{table}?pick=between&count"), "").json();
     within(|| tables.iter().all(|table| versions(table)["count"] == 4).then_some(()));
     send("DELETE", "/admin/tables/emptied/rows", "");
     send("DELETE", "/table/range?prefix=a", "");
     send("POST", &format!("/admin/tables/rewound/rewind?to={}", first_writes[2]), "");
-    clock.set("+0");
+    clock.step("+0", &server);
     within(|| send("GET", "/admin/status", "").text().contains("rewind --expired").then_some(()));
     assert!(run(&["rewind", "--expired", "--url", &server.admin_url()]).status.success());
     let keys = tables.map(|table| {
@@ -225,13 +225,13 @@ fn one_command_restores_the_rows_that_a_wrong_clock_has_expired() {
     assert_eq!(ask(&server.admin, "PUT", "/admin/schema", &[], schema).status, 200);
     within(|| (unique("old").status == 200).then_some(()));
     within(|| (send("GET", "due", "").status == 404).then_some(()));
-    clock.set("+60d");
+    clock.step("+60d", &server);
     let get = |target| ask(&server.http, "GET", target, &[], b"").json();
     within(|| (get("/table/0x1?pick=between&count")["count"] == 12).then_some(()));
     assert_eq!(ask(&server.http, "PATCH", "/t/patched?add=1", &[], b"").text(), "2");
-    clock.set("+62d");
+    clock.step("+62d", &server);
     within(|| (get("/table/0x1?pick=between&count")["count"] == 14).then_some(()));
-    clock.set("+0");
+    clock.step("+0", &server);
     within(|| (unique("new").status == 200).then_some(()));
     written(&send("DELETE", "deleted", ""));
     let rewritten = written(&send("PUT", "rewritten", "never"));

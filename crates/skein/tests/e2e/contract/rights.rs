@@ -17,10 +17,11 @@ fn needed(path: &str, method: &str) -> Option<&'static [&'static str]> {
         | "/admin/rejoin"
         | "/admin/forget"
         | "/admin/upgrade/finalize"
+        | "/admin/clock/accept"
         | "/admin/recovery" => &["operate"],
         "/admin/backups" | "/admin/backup-schedule" if reads => &["observe", "backup"],
         "/admin/backups" | "/admin/backup-schedule" => &["backup"],
-        "/admin/status" => &["observe", "operate"],
+        "/admin/status" | "/admin/clock" => &["observe", "operate"],
         "/metrics" | "/admin/stats" | "/admin/series" => &["observe"],
         "/admin/log" | "/admin/query" | "/admin/jobs" => &["observe"],
         "/admin/facts/{fact}" | "/admin/atlas/plan" | "/admin/atlas/cancel" => &["operate"],

@@ -101,6 +101,8 @@ const ADMIN: &[(&str, &str)] = &[
     ("/admin/treode/drives", "GET HEAD POST"),
     ("/admin/rejoin", "POST"),
     ("/admin/upgrade/finalize", "POST"),
+    ("/admin/clock", "GET HEAD"),
+    ("/admin/clock/accept", "POST"),
     ("/admin/forget", "POST"),
     ("/admin/recovery", "GET HEAD POST"),
     ("/admin/ping", "GET HEAD"),

@@ -4,6 +4,7 @@
 //! they are skipped.
 
 use crate::support::clock::Clock;
+use crate::support::peers::{Ground, HOSTS, replicate, start_all};
 use crate::support::wire::{Reply, ask, head};
 use crate::support::{Server, run, said, within};
 use skein_testkit::assert_latency;
@@ -92,7 +93,7 @@ fn a_start_with_the_clock_two_days_ahead_costs_neither_history_nor_watches() {
     assert_eq!((old.status, old.text()), (200, "\"v1\""));
     within(|| server.complaints().contains("ahead of the clock").then_some(()));
     server.raises("times-ahead");
-    clock.set("+3d");
+    clock.step("+3d", &server);
     server.clears("times-ahead");
 }
 
@@ -104,10 +105,10 @@ fn a_watch_goes_on_while_the_clock_is_set_forward_and_back() {
     put(&server, "1");
     let mut watcher = Watcher::begin(&server);
     watcher.closed();
-    clock.set("+2h");
+    clock.step("+2h", &server);
     let ahead = put(&server, "2").number("value-txclock");
     while watcher.closed() < ahead {}
-    clock.set("+0");
+    clock.step("+0", &server);
     let mut last = watcher.closed();
     for _ in 0..5 {
         let next = watcher.closed();
@@ -115,6 +116,56 @@ fn a_watch_goes_on_while_the_clock_is_set_forward_and_back() {
         last = next;
     }
     assert!(ahead < put(&server, "3").number("value-txclock"));
+}
+
+fn lock(server: &Server) -> u16 {
+    let status = || ask(&server.http, "POST", "/table/0x1?key=lock", &[("Expires-In", "10m")], b"1").status;
+    within(|| Some(status()).filter(|it| *it < 500))
+}
+
+#[test]
+fn a_step_of_a_single_servers_clock_expires_nothing_until_it_is_accepted() {
+    let Some(clock) = Clock::new("+0") else { return };
+    let dir = tempfile::tempdir().unwrap();
+    let server = clock.start(&["--solo", "--init"], dir.path());
+    assert_eq!(lock(&server), 200);
+    for wrong in ["+40d", "-40d"] {
+        clock.set(wrong);
+        assert_eq!(lock(&server), 409);
+        server.raises("clock-stepped");
+        assert!(put(&server, "1").number("value-txclock").abs_diff(now()) < 60_000_000);
+        clock.set("+0");
+        server.clears("clock-stepped");
+    }
+    clock.set("+1h");
+    assert_eq!(ask(&server.admin, "POST", "/admin/clock/accept?step=60", &[], b"").status, 412);
+    assert_eq!(lock(&server), 409);
+    clock.step("+1h", &server);
+    assert_eq!(lock(&server), 200);
+}
+
+#[test]
+fn a_step_of_all_clocks_survives_a_restart_and_is_accepted_by_all_peers() {
+    let (Some(clock), ground) = (Clock::new("+0"), Ground::new()) else { return };
+    let mut peers = start_all(&HOSTS, |host, hail| ground.start_as(clock.skein(), host, hail, &[]));
+    replicate(&peers, 1);
+    assert_eq!(lock(&peers[0].server), 200);
+    clock.set("+40d");
+    peers.remove(2).server.kill();
+    peers.push(ground.start_as(clock.skein(), HOSTS[2], peers.first(), &[]));
+    let time = |server: &Server| {
+        within(|| ask(&server.admin, "GET", "/admin/clock", &[], b"").json()["time"].as_u64())
+    };
+    for peer in &peers {
+        peer.server.raises("clock-stepped");
+        assert!(time(&peer.server) < now() + DAY && lock(&peer.server) == 409);
+    }
+    peers[1].command(&["clock", "accept", "--yes"]);
+    for peer in &peers {
+        peer.server.clears("clock-stepped");
+        assert!(now() + 39 * DAY < time(&peer.server));
+    }
+    assert_eq!(lock(&peers[2].server), 200);
 }
 
 #[test]

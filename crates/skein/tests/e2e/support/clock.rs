@@ -1,7 +1,7 @@
 //! An adjustable wall clock for tests. libfaketime does not affect the monotonic clock.
 
 use super::start::{Refused, Starting};
-use super::{Server, skein};
+use super::{Server, run, said, skein};
 use skein_testkit::skip;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -36,6 +36,13 @@ impl Clock {
         let new = self.file.path().with_extension("new");
         std::fs::write(&new, off).unwrap();
         std::fs::rename(new, self.file.path()).unwrap();
+    }
+
+    /// Sets the offset, and makes a single server's cell time follow.
+    pub fn step(&self, off: &str, server: &Server) {
+        self.set(off);
+        let accepted = run(&["clock", "accept", "--yes", "--url", &server.admin_url()]);
+        assert!(said(&accepted).contains("the cell time is now"), "{}", said(&accepted));
     }
 
     /// The binary, running with this clock.

@@ -75,6 +75,13 @@ impl SmallDisk {
         });
     }
 
+    pub fn grow(&self, bytes: u64) {
+        let mut mount = Command::new("mount");
+        let done =
+            mount.args(["-o", &format!("remount,size={bytes}")]).arg(self.root.path()).output().unwrap();
+        assert!(done.status.success(), "{}", said(&done));
+    }
+
     pub fn free(&self) {
         fs::remove_file(self.path("filler")).unwrap();
     }

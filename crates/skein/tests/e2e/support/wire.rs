@@ -211,6 +211,14 @@ impl Connection {
         &self.buffer
     }
 
+    /// Waits until `text` has arrived, and returns all that has arrived.
+    pub fn wait_for_text(&mut self, text: &str) -> String {
+        let found = self.until(|buffer| find(buffer, text.as_bytes()).map(drop));
+        let arrived = String::from_utf8_lossy(&self.buffer).into_owned();
+        assert!(found.is_some(), "the connection ended without {text:?}: {arrived}");
+        arrived
+    }
+
     /// Waits until the server closes the connection or sends a byte. Returns true if it closed.
     pub fn ends(&mut self) -> bool {
         self.until(|buffer| (!buffer.is_empty()).then_some(())).is_none()

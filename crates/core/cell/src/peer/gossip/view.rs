@@ -25,6 +25,8 @@ pub(crate) struct PeerFacts {
     pub(crate) addr: SocketAddr,
     /// The HTTP address.
     pub(crate) http: Option<String>,
+    /// The failure domains that the peer was started with.
+    pub(crate) domains: Vec<String>,
     /// The release that the peer is running.
     pub(crate) build: Option<String>,
     /// The newest cell version that the peer supports.
@@ -39,6 +41,8 @@ pub(crate) struct PeerFacts {
     pub(crate) disk_free: Option<u64>,
     /// Whether a disk problem makes the peer unfit to lead.
     pub(crate) bad_disk: bool,
+    /// Whether history is filling one of the peer's drives.
+    pub(crate) disk_tight: bool,
     /// Whether the peer's wall clock is skewed.
     pub(crate) clock_off: bool,
     /// The encoded node attributes that other programs have published on the peer. Shared between
@@ -52,6 +56,7 @@ impl PeerFacts {
         PeerFacts {
             addr,
             http: None,
+            domains: Vec::new(),
             build: None,
             supported_version: None,
             draining: false,
@@ -59,6 +64,7 @@ impl PeerFacts {
             seen: None,
             disk_free: None,
             bad_disk: false,
+            disk_tight: false,
             clock_off: false,
             published: Arc::default(),
         }
@@ -147,6 +153,9 @@ impl View {
         let facts = PeerFacts {
             addr: record.addr.into(),
             http: text(fact::HTTP).map(str::to_owned),
+            domains: text(fact::DOMAINS)
+                .and_then(|it| skein_api::operating::parse_domains(it).ok())
+                .unwrap_or_default(),
             build: text(fact::BUILD).map(str::to_owned),
             supported_version: text(fact::VERSION).and_then(|it| it.parse().ok()),
             draining: text(fact::DRAIN) == Some("1"),
@@ -157,6 +166,7 @@ impl View {
                 _ => None,
             },
             bad_disk: text(fact::BAD_DISK) == Some("1"),
+            disk_tight: text(fact::DISK_TIGHT) == Some("1"),
             clock_off: text(fact::CLOCK_OFF) == Some("1"),
             published: Arc::new(published.collect()),
         };

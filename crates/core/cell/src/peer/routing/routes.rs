@@ -158,6 +158,7 @@ impl Routes {
             RowRequest::Begin { .. }
             | RowRequest::Promise(..)
             | RowRequest::Tables(..)
+            | RowRequest::Horizon(..)
             | RowRequest::Cut(_)
             | RowRequest::Changes { .. }
             | RowRequest::Handoff(_) => None,

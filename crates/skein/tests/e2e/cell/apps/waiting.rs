@@ -141,10 +141,10 @@ fn a_sleep_ends_by_the_wall_clock_after_a_restart_and_one_tick_makes_up_for_a_ga
     clock.set("+10m");
     let peer = start();
     two_more_ticks(&peer);
-    clock.set("+55m");
+    clock.step("+55m", &peer.server);
     two_more_ticks(&peer);
     assert_eq!(ok(peer.get("/t/nap")), "asleep");
-    clock.set("+60m");
+    clock.step("+60m", &peer.server);
     becomes(&peer, "/t/nap", json!("awake"));
     // Each of the three gaps in the schedule may add only one extra tick, plus an allowance for
     // fractional seconds.
@@ -176,7 +176,7 @@ fn delays_retries_and_schedules_continue_after_the_clock_is_set_back() {
         assert_eq!(peer.ask("POST", &format!("/a@{handler}"), ASYNC, &json!(data).to_string()).status, 202);
     }
     within(|| (peer.get("/t/nap").status == 200).then_some(()));
-    clock.set("+0");
+    clock.step("+0", &peer.server);
     peer.put("/t/open", "[0]");
     becomes(&peer, "/t/soon", json!(1));
     assert!(Duration::from_secs(3) <= began.elapsed());
@@ -199,13 +199,13 @@ fn a_tick_that_runs_while_the_clock_is_set_back_has_successors() {
         export function tick({ time }, db) { db.put('ticks', time, db.get('t', 'open').length) }";
     upload(&peer, "a", code);
     within(|| (0.0 < peer.get("/a@").json()["handlers"]["tick"]["failedPerSecond"].as_f64()?).then_some(()));
-    clock.set("+0");
+    clock.step("+0", &peer.server);
     peer.put("/t/open", "[0]");
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_micros() as u64;
-    within(|| {
-        let first = peer.get("/ticks").json()[0]["key"].as_str()?.parse::<u64>().ok()?;
-        (first < now + 3_600_000_000).then_some(())
-    });
+    let ticks = count(&peer, "ticks");
+    within(|| (ticks + 3 <= count(&peer, "ticks")).then_some(()));
+    let first: u64 = peer.get("/ticks").json()[0]["key"].as_str().unwrap().parse().unwrap();
+    assert!(now + 4 * 86_400_000_000 < first, "the schedule has gone back, so it will repeat its ticks");
 }
 
 /// `SKEIN_TEST_SECONDS` sets the test duration.

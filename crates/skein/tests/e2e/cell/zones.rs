@@ -1,0 +1,30 @@
+//! Tests that the cell remembers its peers' zones.
+
+use crate::support::peers::{Ground, start_all};
+use crate::support::within;
+
+#[test]
+fn plans_respect_the_stored_zones_and_a_violation_raises_an_alert() {
+    let ground = Ground::new();
+    let peers = start_all(&["0x1", "0x2", "0x3", "0x4"], |host, hail| {
+        ground.start_with(host, hail, if host == "0x1" { &["--zone", "north"] } else { &[] })
+    });
+    let (first, apply) = (&peers[0], ["atlas", "apply", "--yes"]);
+    first.command(&[&apply[..], &["--spread", "1,2@north,3@south,4@west", "--cohorts", "2"]].concat());
+    let is_spread = |atlas: serde_json::Value| {
+        let has = |cohort: &serde_json::Value, host: &str| {
+            cohort["hosts"].to_string().contains(&format!("{host:0>16}"))
+        };
+        atlas.as_array().unwrap().iter().all(|cohort| has(cohort, "3") && has(cohort, "4"))
+    };
+    assert!(is_spread(first.atlas()));
+    within(|| (peers[3].status()["peers"][1]["domains"][0] == "north").then_some(()));
+    let plan = peers[3].command(&["atlas", "plan", "--spread", "all", "--cohorts", "16", "--json"]);
+    assert!(is_spread(serde_json::from_str(&plan).unwrap()), "{plan}");
+
+    assert!(first.command(&["atlas", "plan", "--hosts", "1,2,3"]).contains("the loss of zone north"));
+    first.put_atlas(&[&["0x1", "0x2", "0x3"], &["0x2", "0x3", "0x4"]]);
+    first.server.raises("zone-at-risk");
+    first.command(&[&apply[..], &["--spread", "all", "--detach"]].concat());
+    first.server.clears("zone-at-risk");
+}

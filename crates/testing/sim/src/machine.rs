@@ -8,6 +8,7 @@ use skein_storage::drives::MemDrives;
 use skein_storage::log::Log;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
+use std::time::Duration;
 
 /// 2026-01-01 in microseconds: the time at which every run begins.
 pub const EPOCH_MICROS: u64 = 1_767_225_600_000_000;
@@ -26,12 +27,14 @@ pub struct Clock {
     offset: Arc<AtomicI64>,
     /// The drift in parts per million.
     drift: Arc<AtomicI64>,
+    /// The total time spent suspended in µs, which `now` does not include.
+    suspended: Arc<AtomicU64>,
 }
 
 impl Clock {
     /// Creates an accurate clock that follows the true time `now`.
     pub fn new(now: Arc<AtomicU64>) -> Clock {
-        Clock { now, offset: Arc::default(), drift: Arc::default() }
+        Clock { now, offset: Arc::default(), drift: Arc::default(), suspended: Arc::default() }
     }
 
     /// Reads the clock, in microseconds since the Unix epoch.
@@ -39,7 +42,22 @@ impl Clock {
         let now = self.now.load(Ordering::Relaxed);
         let drifted = (now as i64).saturating_mul(self.drift.load(Ordering::Relaxed)) / 1_000_000;
         let wrong = self.offset.load(Ordering::Relaxed).saturating_add(drifted);
-        (EPOCH_MICROS + now).saturating_add_signed(wrong)
+        self.true_time().saturating_add_signed(wrong)
+    }
+
+    /// What an accurate clock would read.
+    pub fn true_time(&self) -> u64 {
+        EPOCH_MICROS + self.now.load(Ordering::Relaxed) + self.suspended.load(Ordering::Relaxed)
+    }
+
+    /// Lets time pass as in a suspension: the wall clock counts it, and timers do not.
+    pub fn suspend(&self, micros: i64) {
+        self.suspended.fetch_add(micros.unsigned_abs(), Ordering::Relaxed);
+    }
+
+    /// The total time spent suspended.
+    pub fn suspended(&self) -> Duration {
+        Duration::from_micros(self.suspended.load(Ordering::Relaxed))
     }
 
     /// Moves the clock by this many microseconds.
@@ -95,6 +113,8 @@ pub struct Machine {
     pub starts: u64,
     /// The true time, in µs, at which the operator stops replacing this machine's drives.
     pub drives_change_until: u64,
+    /// Whether the machine may be paused, which rules out leases.
+    pub may_pause: bool,
 }
 
 impl Machine {
@@ -110,6 +130,7 @@ impl Machine {
             sync: SyncMicros::new(SYNC_MICROS),
             starts: 0,
             drives_change_until: 0,
+            may_pause: false,
         }
     }
 

@@ -4,6 +4,7 @@
 //! disks and clocks, and starts and stops machines.
 
 mod losses;
+mod pause;
 mod rollback;
 
 use super::machine::Machine;
@@ -100,6 +101,7 @@ pub struct Nemesis<S> {
     fresh: Vec<Fault>,
     /// The steps of [`Plan::rollback`].
     incident: Incident,
+    pause: Option<pause::Pause>,
 }
 
 impl<S: System> Nemesis<S> {
@@ -127,6 +129,7 @@ impl<S: System> Nemesis<S> {
             wiped: None,
             rotten: None,
             amnesia: None,
+            pause: None,
             forgot: false,
             fresh,
         }
@@ -184,6 +187,7 @@ impl<S: System> Nemesis<S> {
     /// Heals expired faults, and restarts machines and processes where necessary. Injects no new
     /// faults, except for those already being prepared.
     pub fn nurse(&mut self, sim: &mut turmoil::Sim<'_>) {
+        self.continue_pause();
         self.end_what_is_due(sim);
         let ended: Vec<usize> = std::mem::take(&mut *self.shared.ended.borrow_mut()).into_iter().collect();
         for index in ended {
@@ -378,6 +382,7 @@ impl<S: System> Nemesis<S> {
                 sim.partition_oneway(Machine::name(from), Machine::name(to));
                 self.later(lasting, Cure::Link(from, to));
             }
+            Fault::Pause => return self.pause(sim),
             Fault::Links => return self.cut_links(sim, lasting),
             Fault::Hold => {
                 let Some((a, b)) = self.pair() else { return false };

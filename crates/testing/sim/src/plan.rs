@@ -70,6 +70,21 @@ skein_model::named! {
         OlderCopy = "older copy",
         /// A leader is isolated. Clients race to read from it while writing through other peers.
         IsolatedLeader = "isolated leader",
+        /// A leader's virtual machine is paused, so that its clocks miss some seconds.
+        Pause = "paused machine",
+    }
+}
+
+impl Fault {
+    /// The faults from which a plan chooses with its main random numbers.
+    pub fn basic() -> impl Iterator<Item = Fault> {
+        Fault::ALL.iter().copied().filter(|it| *it != Fault::Pause)
+    }
+
+    /// The faults that a seed adds. They have their own random numbers, so that a regression seed
+    /// without them keeps its plan.
+    pub fn extra(seed: u64) -> Option<Fault> {
+        Rng::new(seed).fork("pause", 0).one_in(5).then_some(Fault::Pause)
     }
 }
 
@@ -222,7 +237,8 @@ impl Plan {
         let cohorts = 1usize << rng.below(4);
         let mut atlas: Vec<_> = (0..cohorts).map(|_| Plan::hosts(&mut rng, peers)).collect();
         let sixths = rng.pick(&[1, 1, 2, 4]).copied().unwrap_or_default();
-        let mut faults: Vec<Fault> = Fault::ALL.iter().copied().filter(|_| rng.below(6) < sixths).collect();
+        let mut faults: Vec<Fault> = Fault::basic().filter(|_| rng.below(6) < sixths).collect();
+        faults.extend(Fault::extra(seed));
         let count = rng.below(5) as usize;
         let mut favoured = rng.sample(Request::ALL, count);
         if let Some(bug) = planted::guide() {
@@ -260,7 +276,10 @@ impl Plan {
             faults,
             favoured,
             skew_millis: rng.pick(&[0, 30, 900]).copied().unwrap_or_default(),
-            clock_errors: ClockErrors::Single,
+            clock_errors: match Rng::new(seed).fork("clock errors", 0).one_in(3) {
+                true => ClockErrors::Common,
+                false => ClockErrors::Single,
+            },
             tick_millis: rng.between(2, 4),
             heal_millis: 180_000,
             rollback: None,
@@ -307,9 +326,15 @@ impl Plan {
 
     /// Whether all wall clocks show the true time throughout the run.
     pub fn has_correct_clocks(&self) -> bool {
-        let is_of_clocks =
-            |fault: &Fault| matches!(fault, Fault::ClockJump | Fault::ClockOff | Fault::ClockDrift);
+        let is_of_clocks = |fault: &Fault| {
+            matches!(fault, Fault::ClockJump | Fault::ClockOff | Fault::ClockDrift | Fault::Pause)
+        };
         self.skew_millis == 0 && !self.faults.iter().any(is_of_clocks)
+    }
+
+    /// Whether machines may be paused.
+    pub fn pauses(&self) -> bool {
+        self.faults.contains(&Fault::Pause)
     }
 
     /// Whether history may be discarded during the run.

@@ -17,6 +17,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 /// The phase of a run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -100,6 +101,10 @@ pub struct Shared {
     pub contests: RefCell<Vec<Contest>>,
     /// The most recently isolated leader, and when it was isolated, in ms.
     pub isolated: Cell<Option<(usize, u64)>>,
+    /// The time that each running process has yet to skip, because another machine is paused.
+    pub skips: RefCell<BTreeMap<usize, Duration>>,
+    /// The furthest that a wall clock was ahead when its process started, in µs.
+    pub started_ahead: Cell<u64>,
     /// The backup target.
     pub backups: skein_backup::Target,
     /// Acknowledged commits with client-chosen IDs.
@@ -161,7 +166,11 @@ impl Shared {
         let drives_change_until = if plan.has_several_drives() { plan.chaos_millis * 1000 } else { 0 };
         let mut skews = Rng::new(plan.seed).fork("skew", 0);
         let machines = (0..plan.peers)
-            .map(|index| Machine { drives_change_until, ..Machine::new(index, now.clone()) })
+            .map(|index| Machine {
+                drives_change_until,
+                may_pause: plan.pauses(),
+                ..Machine::new(index, now.clone())
+            })
             .inspect(|machine| machine.clock.jump(skews.between(0, plan.skew_millis * 1000) as i64))
             .collect();
         Rc::new(Shared {
@@ -177,6 +186,8 @@ impl Shared {
             tables: RefCell::default(),
             contests: RefCell::default(),
             isolated: Cell::default(),
+            skips: RefCell::default(),
+            started_ahead: Cell::default(),
             backups: skein_backup::Target::in_memory(),
             commits: RefCell::default(),
             tally: RefCell::default(),

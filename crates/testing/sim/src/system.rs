@@ -180,6 +180,11 @@ pub trait Peer: 'static {
         std::future::ready(None)
     }
 
+    /// The peer's cell, if the system is the whole cell.
+    fn cell(&self) -> Option<&skein_cell::Cell> {
+        None
+    }
+
     /// The peer as a backup source, if supported.
     fn source(&self) -> Option<&dyn skein_backup::source::Source> {
         None

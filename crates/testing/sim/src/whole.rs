@@ -123,7 +123,7 @@ pub(super) fn options(place: &Place, cell: CellId) -> Result<(CellOptions, Log),
         Log::open_with_manual_driver(machine.drives.log_disk(), options).map_err(super::cohorts::no_start)?;
     tokio::spawn(super::cohorts::run_log(driver, machine.clone()));
     let owner = machine.clone();
-    let clock = machine.clock.clone();
+    let (clock, suspended) = (machine.clock.clone(), machine.clock.clone());
     let others = place.peers.iter().filter(|(host, _)| *host != machine.host);
     let options = CellOptions {
         store: machine.store,
@@ -155,8 +155,10 @@ pub(super) fn options(place: &Place, cell: CellId) -> Result<(CellOptions, Log),
             Ok(log)
         }),
         seed: Some(place.seed),
-        // Half of the processes use leases.
-        confirm_reads: place.seed.is_multiple_of(2),
+        // Half of the processes use leases, unless machines are paused.
+        confirm_reads: machine.may_pause || place.seed.is_multiple_of(2),
+        shortened_history_bytes_min: if place.forgets { 256 } else { 16 << 20 },
+        suspend_clock: Some(Arc::new(move || suspended.suspended())),
         wall: Arc::new(move || clock.read()),
         ..CellOptions::new(PathBuf::from(super::drives::DATA_DIRECTORY), machine.host, cell)
     };
@@ -299,6 +301,10 @@ impl Peer for WholePeer {
         }
     }
 
+    fn cell(&self) -> Option<&Cell> {
+        Some(&self.cell)
+    }
+
     fn source(&self) -> Option<&dyn skein_backup::source::Source> {
         Some(&self.backups)
     }
@@ -396,7 +402,7 @@ impl Peer for WholePeer {
     async fn digests(&self) -> Result<Vec<Digest>, Trouble> {
         // All faults have healed, so no peer should have an alert. Clock alerts are exempt, because
         // the clocks may still be wrong.
-        let of_clocks = [AlertKind::ClockOff, AlertKind::TimesAhead];
+        let of_clocks = [AlertKind::ClockOff, AlertKind::ClockStepped, AlertKind::TimesAhead];
         let mut alerts = self.cell.alerts().list().into_iter().filter(|it| !of_clocks.contains(&it.kind));
         if let Some(alert) = alerts.next() {
             return Err(Trouble::Nothing(format!(

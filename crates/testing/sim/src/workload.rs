@@ -201,7 +201,9 @@ impl<P: Peer> Client<P> {
 
     /// Picks a random staleness bound for a read.
     fn lately(&mut self) -> When {
-        When::Within(self.rng.between(0, 5_000) * 1000)
+        let age = self.rng.between(0, 5_000) * 1000;
+        // `max-age` opts into trusting elapsed time, which a paused machine cannot measure.
+        if self.shared.plan.pauses() { When::Present } else { When::Within(age) }
     }
 
     /// A timestamp that some client has seen, or the latest state if there is none.

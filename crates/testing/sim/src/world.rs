@@ -10,8 +10,8 @@ use super::tally::Tally;
 use super::trace::Trace;
 use super::watcher;
 use super::workload::{Client, check_keys};
-use skein_model::HostId;
 use skein_model::probe::{self, Probe};
+use skein_model::{HostId, TxClock};
 use std::cell::RefCell;
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -57,6 +57,7 @@ pub struct Failure {
 pub fn run<S: System>(system: S, mut plan: Plan, trace: Trace) -> Result<Outcome, Box<Failure>> {
     plan.faults.retain(|fault| S::FORGETS || *fault != Fault::Schema);
     plan.faults.retain(|fault| S::REBUILDS || !matches!(fault, Fault::Torn | Fault::OlderCopy));
+    plan.faults.retain(|fault| S::Peer::OVER_COHORTS || *fault != Fault::Pause);
     let shared = Shared::new(plan, trace);
     super::panics::watch();
     let judged = execute(&Rc::new(system), &shared).and_then(|()| judge::<S>(&shared));
@@ -205,7 +206,12 @@ async fn peer<S: System>(
         peers,
         machine,
     };
+    if shared.plan.pauses() {
+        tokio::task::spawn_local(skip_time(shared.clone(), index));
+    }
     let peer = loop {
+        let clock = &place.machine.clock;
+        shared.started_ahead.update(|most| most.max(clock.read().saturating_sub(clock.true_time())));
         match Box::pin(system.open(place.clone())).await {
             Ok(peer) => break peer,
             // The disk is full, or the ID is still in use. Try again, as a service manager would.
@@ -231,6 +237,33 @@ async fn peer<S: System>(
     }
     tokio::task::spawn_local(watch(shared.clone(), peer.clone(), index));
     Box::pin(administrate(shared, peer, index)).await
+}
+
+/// Advances this process's time while another machine is paused.
+async fn skip_time(shared: Rc<Shared>, index: usize) {
+    shared.skips.borrow_mut().insert(index, Duration::ZERO);
+    loop {
+        sleep(Duration::from_millis(1)).await;
+        let skip = shared.skips.borrow_mut().insert(index, Duration::ZERO).unwrap_or_default();
+        if !skip.is_zero() {
+            tokio::time::advance(skip).await;
+        }
+    }
+}
+
+/// Checks that the cell time follows no step of a wall clock while the processes run. Once the
+/// faults have ended, corrects a wrong cell time as an operator would.
+fn check_cell_time<P: Peer>(shared: &Shared, peer: &P, index: usize) {
+    /// Covers imprecise readings of other peers' clocks, and slewing.
+    const AHEAD_MICROS_MAX: u64 = 2_000_000;
+    let Some(cell) = peer.cell() else { return };
+    let (time, truth) = (cell.wall().0, shared.machines.borrow()[index].clock.true_time());
+    if truth + shared.started_ahead.get() + AHEAD_MICROS_MAX < time {
+        shared.break_with(format!("the cell time of peer-{index} has stepped {} µs ahead", time - truth));
+    } else if shared.has_healed.get() && 10 * AHEAD_MICROS_MAX < time.abs_diff(truth) {
+        shared.count("clock steps accepted");
+        cell.admin().accept_time(TxClock(truth));
+    }
 }
 
 /// Starts the clients that read, write and watch rows.
@@ -261,6 +294,7 @@ async fn watch<P: Peer>(shared: Rc<Shared>, peer: Rc<P>, index: usize) {
             shared.ended.borrow_mut().insert(index);
             std::future::pending::<()>().await;
         }
+        check_cell_time(&shared, &*peer, index);
         shared.catalog_copies.set(shared.catalog_copies.get().max(peer.catalog_copies()));
         match peer.is_rebuilding() {
             true => shared.rebuilding.borrow_mut().insert(index),
@@ -434,7 +468,8 @@ fn has_enough_faults(shared: &Shared) -> bool {
 /// Compares what clients saw with the final data, and checks that the run had enough activity.
 fn judge<S: System>(shared: &Shared) -> Result<(), String> {
     let mut ending = shared.ending.borrow_mut();
-    if 0 < shared.tally.borrow().get(Fault::Schema.name()) {
+    let has_happened = |fault: Fault| 0 < shared.tally.borrow().get(fault.name());
+    if has_happened(Fault::Schema) || shared.plan.forgets() && shared.plan.faults.contains(&Fault::FullDisk) {
         let missing = skein_check::forgotten::restore(&mut shared.history.borrow_mut(), &mut ending.truth);
         shared.tally.borrow_mut().add("versions forgotten", missing);
     }

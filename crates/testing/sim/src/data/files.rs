@@ -98,7 +98,11 @@ impl DataSite {
             self.wait_for(format!("{} hidden rows, and there are {}", needed.len(), stored.len())).await;
             if look % IDLE_LOOKS == 0 {
                 self.shared.count("lives of uploads skipped");
-                self.shared.machines.borrow().iter().for_each(|machine| machine.clock.jump(SKIPPED_MICROS));
+                self.shared
+                    .machines
+                    .borrow()
+                    .iter()
+                    .for_each(|machine| machine.clock.suspend(SKIPPED_MICROS));
             }
         }
     }

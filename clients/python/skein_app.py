@@ -33,6 +33,7 @@ import math
 import os
 import queue
 import random
+import re
 import selectors
 import socket
 import ssl
@@ -134,6 +135,11 @@ class Response:
     status: int
     headers: dict[str, str]
     body: Any
+    ok: bool = field(init=False)
+    """Whether the status is from 200 to 299."""
+
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "ok", 200 <= self.status <= 299)
 
     def __getitem__(self, name: str) -> Any:
         return vars(self)[name]
@@ -174,7 +180,21 @@ def _float(text: str) -> float:
 
 _SCALARS = frozenset({str, int, float, bool, type(None)})
 _decode = json.JSONDecoder(parse_float=_float).decode
-_encode = json.JSONEncoder(separators=(",", ":"), allow_nan=False, default=_plain).encode
+_dump = json.JSONEncoder(separators=(",", ":"), allow_nan=False, default=_plain).encode
+# Skips escaped backslashes and surrogate pairs, and captures any other surrogate.
+_UNPAIRED = re.compile(r"\\\\|\\ud[89ab]..\\ud[c-f]..|(\\ud[89a-f]..)")
+
+
+def _encode(value: object) -> str:
+    text = _dump(value)
+    if "\\ud" in text and (found := next(filter(None, _UNPAIRED.findall(text)), None)):
+        raise TypeError(f"a string has the unpaired surrogate {found}, which is not Unicode text")
+    return text
+
+
+def _printable(*values: object) -> str:
+    """Joins the parts of a message, and escapes unpaired surrogates."""
+    return " ".join(map(str, values)).encode(errors="backslashreplace").decode()
 
 
 def _parse(text: str | bytes) -> Any:
@@ -411,9 +431,9 @@ class _Attempt:
         error = self.misuse or error
         self._lists = {name: items for name, items in self._lists.items() if name == "log"}
         if isinstance(error, Refused):
-            self.outcome = {"refuse": error.status, "detail": str(error.detail)}
+            self.outcome = {"refuse": error.status, "detail": _printable(error.detail)}
             if error.index is not None:
-                self.outcome["index"] = error.index
+                self.outcome["index"] = _printable(error.index)
             return
         _log.error("A handler has failed", exc_info=error)
         frames = [it for it in traceback.extract_tb(error.__traceback__) if it.filename != __file__]
@@ -424,7 +444,7 @@ class _Attempt:
             lines.append(f"    at {it.name} ({os.path.basename(it.filename)}:{it.lineno}:{column})")
         is_bug = isinstance(error, TypeError | NameError | AttributeError | _Misuse)
         is_bug |= error is self.misuse
-        self.outcome = {"error": "\n".join(lines)}
+        self.outcome = {"error": _printable("\n".join(lines))}
         if is_bug and not self.fetch_failed:
             self.outcome["bug"] = True
 
@@ -517,10 +537,10 @@ class Db:
         self,
         table: str,
         index: str,
-        value: str | float = _UNSET,
+        value: str | float | datetime = _UNSET,
         *,
-        start: str | float = _UNSET,
-        end: str | float = _UNSET,
+        start: str | float | datetime = _UNSET,
+        end: str | float | datetime = _UNSET,
         limit: int | None = None,
         reverse: bool = False,
         phantoms: str | None = None,
@@ -532,8 +552,10 @@ class Db:
         bounds = {"is": value, "from": start, "to": end}
         bounds = {name: it for name, it in bounds.items() if it is not _UNSET}
         for it in bounds.values():
-            if not (math.isfinite(it) if isinstance(it, float) else isinstance(it, str | int)):
-                raise TypeError(f"a query takes a str, a finite number or a bool, not {it!r}")
+            is_finite = isinstance(it, float) and math.isfinite(it)
+            if not (is_finite or isinstance(it, str | int | datetime)):
+                accepted = "a str, a finite number, a bool or a datetime"
+                raise TypeError(f"a query takes {accepted}, not {it!r}")
         options = _present(limit=limit, reverse=reverse or None, phantoms=phantoms, **bounds)
         rows = self._attempt.ask("query", {"table": table, "index": index, **options})["rows"]
         return [Row(_unpack_key(row), _unpack(row)) for row in rows]
@@ -571,7 +593,7 @@ class Db:
 
     def log(self, *values: object) -> None:
         """Adds a line to `skein app log`."""
-        self._attempt.add("log", " ".join(map(str, values)))
+        self._attempt.add("log", _printable(*values))
 
     def random(self) -> float:
         """Returns a number in [0, 1). The sequence is the same on every retry."""
@@ -671,6 +693,17 @@ class _IdleSelector(selectors.DefaultSelector):
         return super().select(timeout)
 
 
+class _Delay(float):
+    """A time that asyncio has computed from a duration."""
+
+
+class _Now(float):
+    """The time of a workflow's event loop, which stands still at 0."""
+
+    def __add__(self, seconds: float) -> float:
+        return _Delay(seconds)
+
+
 class _WorkflowLoop(asyncio.SelectorEventLoop):
     """Runs the code outside steps deterministically: its timers are sleeps, and it does no I/O.
 
@@ -702,7 +735,17 @@ class _WorkflowLoop(asyncio.SelectorEventLoop):
         await self._idle_selector.on_idle
 
     def time(self) -> float:
-        return 0.0 if self._is_replayed() else super().time()
+        if not self._is_replayed():
+            return super().time()
+        if not sys._getframe(1).f_globals.get("__name__", "").startswith("asyncio."):
+            raise self._reject_clock("loop.time()")
+        return _Now()
+
+    def _reject_clock(self, what: str) -> _Misuse:
+        return self._reject(
+            f"a workflow can use {what} only within flow.step, because the loop's clock cannot be "
+            "replayed; use a duration, as in asyncio.timeout or asyncio.wait_for"
+        )
 
     def call_at(  # type: ignore[override]
         self, when: float, callback: Any, *arguments: Any, context: Any = None
@@ -711,6 +754,8 @@ class _WorkflowLoop(asyncio.SelectorEventLoop):
             return super().call_at(when, callback, *arguments, context=context)
         handle = asyncio.TimerHandle(when, callback, arguments, self, context)
         if when < math.inf:
+            if not isinstance(when, _Delay):
+                raise self._reject_clock("an absolute deadline")
             context = context or contextvars.copy_context()
             fire = functools.partial(self.call_soon, callback, *arguments, context=context)
             delay = f"{math.ceil(round(when * 1000, 6))}ms"
@@ -1059,7 +1104,7 @@ class Flow:
 
     def log(self, *values: object) -> None:
         """Adds a line to `skein app log`."""
-        self._attempt.add("log", " ".join(map(str, values)))
+        self._attempt.add("log", _printable(*values))
 
 
 class App:

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import os
+import socket
 from collections import deque
 from collections.abc import AsyncGenerator, Awaitable
 from contextlib import suppress
 from time import monotonic
 from typing import TypeVar, cast
+from weakref import WeakSet
 
 from .core.effects import Connect, Receive, Send, Steps
 
@@ -20,16 +22,34 @@ _SHIELDED: set[asyncio.Future[None]] = set()
 # Reading from the connection pauses when this many chunks are buffered.
 _PIECES_MAX = 4
 
-# A forked process shares the parent's selector. Closing a transport would remove it from there.
-_INHERITED: list[_Connection] = []
+_OPEN: WeakSet[_Connection] = WeakSet()
+
+
+def _disconnect_child() -> None:
+    """Replaces a forked child's copy of each socket with one that has ended.
+
+    The child shares the parent's selector. When its copy of the event loop shuts down, it would
+    otherwise consume the parent's data, and remove the parent's sockets from that selector.
+    """
+    if not _OPEN:
+        return
+    ended, other = socket.socketpair()
+    with ended, other:
+        for connection in _OPEN:
+            if 0 <= (descriptor := connection.socket.fileno()):
+                os.dup2(ended.fileno(), descriptor, inheritable=False)
+
+
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=_disconnect_child)
 
 
 class _Connection(asyncio.Protocol):
     transport: asyncio.Transport
+    socket: socket.socket
 
     def __init__(self) -> None:
         self._loop = asyncio.get_running_loop()
-        self._process = os.getpid()
         self._pieces: deque[bytes] = deque()
         self._ended = False
         self._waiter: asyncio.Future[None] | None = None
@@ -37,6 +57,8 @@ class _Connection(asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast(asyncio.Transport, transport)
+        self.socket = transport.get_extra_info("socket")
+        _OPEN.add(self)
 
     def data_received(self, data: bytes) -> None:
         self._pieces.append(data)
@@ -45,6 +67,7 @@ class _Connection(asyncio.Protocol):
         self._wake()
 
     def connection_lost(self, exc: Exception | None) -> None:
+        _OPEN.discard(self)
         self._ended = True
         self._wake()
         if self._guard:
@@ -94,12 +117,9 @@ class _Connection(asyncio.Protocol):
         return is_quiet and self._loop is asyncio.get_running_loop()
 
     def close(self) -> None:
-        if self._process != os.getpid():
-            _INHERITED.append(self)
-        else:
-            # The loop may run in another thread, or may have been closed.
-            with suppress(RuntimeError):
-                self._loop.call_soon_threadsafe(self.transport.abort)
+        # The loop may run in another thread, or may have been closed.
+        with suppress(RuntimeError):
+            self._loop.call_soon_threadsafe(self.transport.abort)
 
 
 async def _connect(to: Connect) -> _Connection:

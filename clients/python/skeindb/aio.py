@@ -411,6 +411,7 @@ class Table(TypedTable[V]):
         value: str | None = None,
         expires: Expires = None,
         job: str | None = None,
+        replace: bool = False,
     ) -> int:
         """Writes a pandas, polars or Arrow frame, and returns the number of rows.
 
@@ -421,11 +422,13 @@ class Table(TypedTable[V]):
         applies to each batch.
 
         A cell that equals the stored field keeps its stored form, and a null adds no field to an
-        existing row.
+        existing row. Stored fields that have no column are kept, unless `replace` is set.
         """
         from . import frames
 
-        batches = await asyncio.to_thread(frames.batches_of, self, frame, key, value, expires, job)
+        batches = await asyncio.to_thread(
+            frames.batches_of, self, frame, key, value, expires, job, replace
+        )
         resolved = await self._client._do(bulk.resolve_job, self, job)
         for it in batches:
             await self._client._do(bulk.write, it, resolved)
@@ -585,7 +588,8 @@ class Lock:
 
     async def __aexit__(self, failure: object, *_: object) -> None:
         try:
-            await shielded(self.release())
+            if self._lease.process.is_current():
+                await shielded(self.release())
         except Error:
             if failure is None:
                 raise
@@ -601,7 +605,9 @@ class Lock:
 
     async def release(self) -> None:
         """Releases the lock, or raises `LockLost`. A repeat or a forked child has no effect."""
-        await self._table._client._do(self._lease.release)
+        # A child that unwinds its parent's coroutine has no running event loop.
+        if self._lease.process.is_current():
+            await self._table._client._do(self._lease.release)
 
 
 class _Rows(ABC, Generic[V]):

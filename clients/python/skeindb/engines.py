@@ -49,13 +49,19 @@ class WriteJob:
     """One distributed write. The driver creates it, and sends it to every task."""
 
     def __init__(
-        self, table: Table[Any], key: str, value: str | None, expires: Expires, on_conflict: str
+        self,
+        table: Table[Any],
+        key: str,
+        value: str | None,
+        expires: Expires,
+        on_conflict: str,
+        replaces: bool = False,
     ) -> None:
         if on_conflict not in ("error", "skip"):
             raise Invalid("on_conflict", f"must be error or skip, but got {on_conflict!r}")
         client = table._client
         self._table = TableName(table.name, table._model)
-        self._key, self._value = key, value
+        self._key, self._value, self._replaces = key, value, replaces
         # A naive datetime must be converted in the driver's time zone.
         self._expires = None if expires is None else lifetime(expires)
         self._skips = on_conflict == "skip"
@@ -63,7 +69,9 @@ class WriteJob:
         self._settings = client._peers.worker_settings(client._timeout)
 
     def check_columns(self, empty_frame: object) -> None:
-        frames.batches_of(self._table, empty_frame, self._key, self._value, None, None)
+        frames.batches_of(
+            self._table, empty_frame, self._key, self._value, None, None, self._replaces
+        )
 
     def run(self, frame: Any) -> int:
         """Runs the job on Dask or Ray."""
@@ -85,7 +93,7 @@ class WriteJob:
         with _reconnect(self._settings) as client:
             for block in filter(len, blocks):
                 for batch in frames.batches_of(
-                    self._table, block, self._key, self._value, self._expires, None
+                    self._table, block, self._key, self._value, self._expires, None, self._replaces
                 ):
                     # Every attempt compares with the same snapshot, and so writes the same text.
                     batch = client._do(bulk.respelled, batch, self._started)

@@ -74,16 +74,28 @@ def _from_pandas(value: Any) -> Any:
     return None if pandas.isna(value) is True else value
 
 
+def _with_index_as_columns(frame: Any) -> Any:
+    index, frame = frame.index, frame.copy(deep=False)
+    frame.index = range(len(frame))
+    # An unnamed index only numbers the rows.
+    for level, name in enumerate(index.names if any(index.names) else []):
+        if name is None or name in frame.columns:
+            name = f"__index_level_{level}__"
+        values = index.get_level_values(level)
+        frame[name] = sys.modules["pandas"].Series(values, dtype=values.dtype)
+    return frame
+
+
 def _pandas_table(frame: Any) -> tuple[pa.Table, dict[int, list[Any]]]:
     """Keeps objects from Arrow, which would coerce them all to one type."""
-    frame, objects = frame.copy(deep=False), {}
+    pandas, frame, objects = sys.modules["pandas"], _with_index_as_columns(frame), {}
     for number, type in enumerate(list(frame.dtypes)):
-        if type == "object":
+        if (type.categories.dtype if type == "category" else type) == "object":
             objects[number] = frame.iloc[:, number].tolist()
-            nulls = sys.modules["pandas"].arrays.ArrowExtensionArray(pa.nulls(len(frame)))
-            frame.isetitem(number, nulls)
-    # An unnamed index only numbers the rows.
-    return pa.Table.from_pandas(frame, preserve_index=any(frame.index.names)), objects
+            is_decimal = pandas.api.types.infer_dtype(objects[number]) == "decimal"
+            nulls = pa.nulls(len(frame), pa.decimal128(1) if is_decimal else pa.null())
+            frame.isetitem(number, pandas.arrays.ArrowExtensionArray(nulls))
+    return pa.Table.from_pandas(frame, preserve_index=False), objects
 
 
 def columns_of(frame: Any) -> list[Column]:

@@ -116,6 +116,9 @@ def parsed_type(type: pa.DataType) -> pa.DataType | None:
         fields = [(field.name, it) for field, it in zip(type, inner, strict=True)]
         return None if None in inner else pa.struct(fields)
     if _is.is_list(type) or _is.is_large_list(type):
+        # The parser builds an invalid array from lists of nulls.
+        if any(map(_is.is_null, nested_types(type))):
+            return None
         return None if (element := parsed_type(type.value_type)) is None else pa.list_(element)
     if is_text(type) or _is.is_date(type) or _is.is_dictionary(type) and is_text(type.value_type):
         return pa.string()

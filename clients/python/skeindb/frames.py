@@ -368,11 +368,20 @@ def _rows(
 
 
 def batches_of(
-    table: TableName, frame: object, key: str, value: str | None, expires: Expires, job: str | None
+    table: TableName,
+    frame: object,
+    key: str,
+    value: str | None,
+    expires: Expires,
+    job: str | None,
+    replaces: bool,
 ) -> list[bulk.EncodedBatch]:
     """Validates and encodes the rows of a frame; see `Table.write_frame`."""
     columns = {it.name: it for it in frame_columns.columns_of(frame)}
     for what, name in ("key", key), ("value", key if value is None else value):
+        if not isinstance(name, str):
+            advice = "to use several columns, combine them into one"
+            raise Invalid(what, f"expected the name of one column, but got {name!r}; {advice}")
         if name not in columns:
             raise Invalid(what, f"the frame has no column {name!r}; its columns are {[*columns]}")
     fields: dict[str, Column] = {}
@@ -387,8 +396,12 @@ def batches_of(
         frame_columns.check_type(column)
     key_field = field_name(key) if value is None and key != "key" else None
     batches = bulk.prepare(table, _rows(columns[key], whole, fields), key_field, expires, job)
-    if not any(frame_spelling.is_needed(it.array) for it in stored):
+    merges = not replaces
+    if not (merges and whole is None or any(frame_spelling.is_needed(it.array) for it in stored)):
         return batches
-    struct = pa.struct([(name, it.array.type) for name, it in fields.items()])
-    respell = frame_spelling.for_type(struct if whole is None else whole.array.type)
+    if whole is None:
+        types = {name: it.array.type for name, it in fields.items()}
+        respell = frame_spelling.for_columns(types, merges)
+    else:
+        respell = frame_spelling.for_type(whole.array.type, merges)
     return [it._replace(respell=respell) for it in batches]

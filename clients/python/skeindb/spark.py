@@ -32,7 +32,7 @@ from .sync import Part, Scan, _reconnect, connect
 
 _COMMON = {"table", "contacts", "ca", "timeout"}
 _READ = {"prefix", "start", "end", "slices", "values"}
-_WRITE = {"key", "value", "expires", "on_conflict"}
+_WRITE = {"key", "value", "expires", "on_conflict", "replace"}
 
 
 class SkeinDataSource(DataSource):
@@ -101,11 +101,20 @@ class SkeinDataSource(DataSource):
     def writer(self, schema: StructType, overwrite: bool) -> DataSourceArrowWriter:
         self._allow(_WRITE)
         if overwrite:
-            raise Invalid("mode", 'use mode("append"), which creates or replaces rows by key')
+            raise Invalid("mode", 'use mode("append"), which creates or updates rows by key')
         get = self.options.get
+        if (replace := get("replace", "false").lower()) not in ("true", "false"):
+            raise Invalid("replace", f"must be true or false, but got {replace!r}")
         with _reconnect(self._parts[0]._settings) as client:
             table, on_conflict = client.table(get("table")), get("on_conflict", "error")
-            job = WriteJob(table, get("key", "key"), get("value"), get("expires"), on_conflict)
+            job = WriteJob(
+                table,
+                get("key", "key"),
+                get("value"),
+                get("expires"),
+                on_conflict,
+                replace == "true",
+            )
         job.check_columns(to_arrow_schema(schema, timezone="UTC").empty_table())
         return _Writer(job)
 

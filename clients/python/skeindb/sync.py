@@ -453,6 +453,7 @@ class Table(TypedTable[V]):
         value: str | None = None,
         expires: Expires = None,
         job: str | None = None,
+        replace: bool = False,
     ) -> int:
         """Writes a pandas, polars or Arrow frame, and returns the number of rows.
 
@@ -463,11 +464,11 @@ class Table(TypedTable[V]):
         applies to each batch.
 
         A cell that equals the stored field keeps its stored form, and a null adds no field to an
-        existing row.
+        existing row. Stored fields that have no column are kept, unless `replace` is set.
         """
         from . import frames
 
-        batches = frames.batches_of(self, frame, key, value, expires, job)
+        batches = frames.batches_of(self, frame, key, value, expires, job, replace)
         resolved = self._client._do(bulk.resolve_job, self, job)
         for it in batches:
             self._client._do(bulk.write, it, resolved)
@@ -481,6 +482,7 @@ class Table(TypedTable[V]):
         value: str | None = None,
         expires: Expires = None,
         on_conflict: Literal["error", "skip"] = "error",
+        replace: bool = False,
     ) -> int:
         """Writes a Dask frame or Ray dataset from its workers, and returns the number of its rows.
 
@@ -489,7 +491,7 @@ class Table(TypedTable[V]):
         """
         from .engines import WriteJob
 
-        return WriteJob(self, key, value, expires, on_conflict).run(frame)
+        return WriteJob(self, key, value, expires, on_conflict, replace).run(frame)
 
     def create_index(self, name: str, pointer: str | None = None, *, unique: bool = False) -> None:
         """Creates an index on a JSON Pointer, by default `/name`, unless the same index exists.

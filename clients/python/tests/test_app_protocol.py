@@ -4,6 +4,7 @@ import asyncio
 import json
 import re
 import threading
+from datetime import datetime, timezone
 from http.server import BaseHTTPRequestHandler, HTTPServer
 
 import pytest
@@ -121,7 +122,7 @@ def test_a_workflow_skips_steps_and_cannot_catch_a_failed_attempt():
         await flow.finish("ok")
         return await flow.call("x@y")
 
-    label = {"status": 200, "headers": {}, "body": 4}
+    label = {"status": 200, "headers": {}, "body": 4, "ok": True}
     bodies = serve(
         app,
         *(call("ship", 0), {}, {"status": 200, "headers": {}, "value": 4}, {}, {}),
@@ -283,3 +284,30 @@ def test_a_timeout_adds_nothing_to_a_sequential_history():
     bodies = serve(app, call("pay", 0), sequential, sequential, {"done": True, "value": 1})
     timers = [{"timers": ["1ms"]}, {"timers": ["5000ms"]}]
     assert bodies[2:] == [*timers, {"step": "pay"}, {"reply": 1}]
+
+
+def test_a_query_takes_the_datetimes_that_put_stores():
+    app = skein_app.App("shop")
+
+    @app.handler
+    def find(_, db):
+        db.query("t", "at", start=datetime(2026, 1, 1, tzinfo=timezone.utc))
+
+    query = serve(app, call("find", 0), {"rows": []})[2]["query"]
+    assert query["from"] == "2026-01-01T00:00:00.000000Z"
+
+
+def test_an_unpaired_surrogate_is_rejected_in_data_and_escaped_in_messages():
+    app = skein_app.App("shop")
+
+    @app.handler
+    def keep(text, db):
+        db.log(text)
+        db.put("t", "a", {"text": text})
+
+    good, *bad = serve(app, *(call("keep", it) for it in ("😀\\ud800", "\ud800", "😀\udc00")))[2:]
+    assert good["write"][0]["value"] == {"text": "😀\\ud800"}
+    assert [it["bug"] and "unpaired" in it["error"] and "write" not in it for it in bad] == [
+        True
+    ] * 2
+    assert bad[0]["log"] == ["\\ud800"]

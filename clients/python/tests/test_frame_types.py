@@ -1,10 +1,12 @@
 """A frame comes back with its types, and writing it back changes only the changed cells."""
 
+from dataclasses import dataclass
 from datetime import date, datetime, time, timedelta, timezone
 from decimal import Decimal
 from uuid import UUID
 
 import pytest
+from cell import eventually
 
 import skeindb
 
@@ -12,6 +14,7 @@ pa = pytest.importorskip("pyarrow")
 pandas = pytest.importorskip("pandas")
 polars = pytest.importorskip("polars")
 from skeindb import frame_types, frames  # noqa: E402
+from skeindb.core import requests  # noqa: E402
 
 DAY, NOON = date(1990, 5, 17), datetime(2026, 1, 1, 12)
 SCALARS = [
@@ -203,3 +206,112 @@ def test_a_retried_job_keeps_later_changes_that_would_respell_its_rows(table):
     table.put("b", {"note": "later"})
     table.write_frame(frame, job="load")
     assert texts(table) == {**ROWS, "b": '{"note":"later"}'}
+
+
+@pytest.mark.parametrize("connector", ["write_frame", "write_partitions"])
+def test_fields_without_a_column_are_kept_unless_the_rows_are_replaced(table, connector):
+    def write(schema, **options):
+        read = table.scan().to_pandas if connector == "write_frame" else table.scan().to_dask
+        frame = read(pa.schema(schema)).drop(columns="time")
+        getattr(table, connector)(frame.assign(n=frame["n"] + 1), **options)
+
+    fill(table)
+    write({"n": pa.int64()})
+    table.put("null", None)
+    write({"n": pa.int64(), "home": pa.struct({"city": pa.string()})})
+    assert texts(table) == {key: it.replace('"n":1', '"n":3') for key, it in ROWS.items()}
+    write({"n": pa.int64()}, replace=True)
+    assert [it.value for it in table.scan()] == [{"n": 4}] * 3 + [None]
+
+
+def test_hidden_fields_follow_the_elements_of_a_list(table):
+    table.put("a", {"items": [{"n": 1, "sku": "x"}, {"n": 2, "sku": "y"}, {"n": 3, "sku": "z"}]})
+    for numbers, skus in ([3, 7, 1], "zyx"), ([7, 1], "yx"), ([0, 7, 1], [None, "y", "x"]):
+        table.write_frame(pa.table({"key": ["a"], "items": [[{"n": n} for n in numbers]]}))
+        found = [(it["n"], it.get("sku")) for it in table.get("a").value["items"]]
+        assert found == [*zip(numbers, skus, strict=True)]
+
+
+def test_decimals_and_a_models_defaults_leave_the_stored_forms_alone(db, table):
+    @dataclass
+    class Account:
+        balance: Decimal
+        status: str = "new"
+
+    table.put("a", {"balance": 1, "status": "open", "totp": "x"})
+    for own, frame, wanted in [
+        (table, pa.table, Decimal("2.50")),
+        (table, pandas.DataFrame, Decimal("3.50")),
+        (db.table(table._id, model=Account), pa.table, 4.5),
+    ]:
+        own.write_frame(frame({"key": ["a"], "balance": [wanted]}))
+        assert table.get("a").value == {"balance": wanted, "status": "open", "totp": "x"}
+
+
+@pytest.mark.parametrize("job", [None, "load"])
+def test_a_concurrent_change_of_a_field_without_a_column_is_kept(table, monkeypatch, job):
+    write, changes = requests.write, [("c", 3), ("b", 2), ("b", 1)]
+
+    def interfere(peers, call, *arguments):
+        if call.path == "/batch-write" and changes:
+            key, number = changes.pop()
+            table.patch(key, {"other": number}, create=True)
+        return write(peers, call, *arguments)
+
+    table.put("b", {"other": 0})
+    monkeypatch.setattr(requests, "write", interfere)
+    frame = pa.table({"key": list("abc"), "n": [1, 1, 1]})
+    table.write_frame(frame, job=job)
+    assert [it.value for it in table.scan()] == [{"n": 1}, *({"n": 1, "other": n} for n in (2, 3))]
+    if job:
+        table.put("b", "later")
+        table.write_frame(frame, job=job)
+        assert table.get("b").value == "later"
+
+
+def test_a_job_is_retried_without_the_tables_history(db):
+    def is_gone():
+        try:
+            table.get("a", at=time)
+        except skeindb.HistoryGone:
+            return
+        raise AssertionError("the history is still readable")
+
+    table = db.create_table("forgetful", retain="1s")
+    frame = pa.table({"key": ["a", "b"], "n": [1, 1]})
+    table.write_frame(frame, job="load")
+    time = table.put("b", "later").time
+    eventually(is_gone)
+    table.write_frame(frame, job="load")
+    with pytest.raises(skeindb.Refused, match="new job name"):
+        table.write_frame(pa.table({"key": ["a", "b"], "n": [2, 1]}), job="load")
+    assert [it.value for it in table.scan()] == [{"n": 1}, "later"]
+
+
+def test_the_objects_of_a_pandas_index_or_category_are_not_coerced(table):
+    days = pandas.Index([DAY, NOON], dtype=object, name="day")
+    dicts = pandas.Index([{"a": 1}, {"b": 2}], name="it")
+    texts = ["1990-05-17", "2026-01-01T12:00:00.000000"]
+    for index, wanted in [
+        (days, texts),
+        (dicts, [*dicts]),
+        (pandas.MultiIndex.from_arrays([[1, 1], days], names=["n", "day"]), texts),
+        (pandas.CategoricalIndex(days, categories=days, name="day"), texts),
+    ]:
+        table.write_frame(frame := pandas.DataFrame({"key": ["a", "b"]}, index), replace=True)
+        assert [it.value[index.names[-1]] for it in table.scan()] == wanted
+        assert frame.index.equals(index) and [*frame] == ["key"]
+
+
+def test_lists_of_nulls_come_back(table):
+    source = pa.table({"it": pa.array([[None], [None, None]], pa.list_(pa.null()))})
+    scan = write(table, source)
+    for found in scan.to_arrow(source.schema), scan.to_arrow():
+        found.validate(full=True)
+        assert_same(found, source)
+
+
+def test_a_key_or_value_is_one_column(table):
+    for what in "key", "value":
+        with pytest.raises(skeindb.Invalid, match=f"{what}.*one column"):
+            table.write_frame(pa.table({"key": ["a"], "day": [1]}), **{what: ["key", "day"]})

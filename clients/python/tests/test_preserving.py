@@ -94,7 +94,7 @@ def test_nested_instances_keep_their_own_fields(users, table):
     users.put("a", changed(user := users.get("a").value, homes=[changed(bern, city="Biel"), oslo]))
     stored = table.get("a").value
     assert stored["homes"] == [{"city": "Biel", "floor": 3}, {"city": "Oslo", "floor": 1}]
-    assert stored["price"] == "20.00"
+    assert stored["price"] == 20
     users.put("a", changed(user, homes=[type(oslo)(city="Nice")]))
     assert table.get("a").value["homes"] == [{"city": "Nice"}]
 
@@ -139,3 +139,38 @@ def test_a_field_that_a_validator_has_renamed_is_not_kept(db, table):
     people = db.table(table._id, model=Renamed)
     people.put("a", changed(people.get("a").value, full_name="Anna"))
     assert text(table) == '{"fullName":"Anna","totp":"x"}'
+
+
+def test_a_decimal_that_was_stored_as_a_number_is_exact_and_stays_a_number(db, users):
+    def pay(tx):
+        tx.put(users, "a", changed(user := tx.get(users, "a").value, price=user.price + 1))
+
+    plain = db.table(users._id)
+    for old, new in [
+        ("0.12345678901234567890123", "1.12345678901234567890123"),
+        ("7", "8"),
+        ('"7.50"', '"8.50"'),
+    ]:
+        store(plain, STORED.replace("19.5", old))
+        assert users.get("a").value.price == Decimal(old.strip('"'))
+        db.transact(pay)
+        assert text(users) == STORED.replace("19.5", new)
+
+
+def test_nested_decimals_are_exact_and_stay_numbers(db, table):
+    pytest.importorskip("pydantic")
+
+    class Ledger(pydantic.BaseModel):
+        sums: dict[str, list[Decimal | None]]
+
+    class Vague(pydantic.BaseModel):
+        sums: dict[str, list[str | Decimal]]
+
+    store(table, '{"sums":{"x":[0.12345678901234567890123]}}')
+    with pytest.raises(skeindb.Decode, match="round"):
+        _ = db.table(table._id, model=Vague).get("a").value
+    ledgers = db.table(table._id, model=Ledger)
+    ledger = ledgers.get("a").value
+    ledger.sums["x"].append(ledger.sums["x"][0] + 1)
+    ledgers.put("a", ledger)
+    assert text(table) == '{"sums":{"x":[0.12345678901234567890123,1.12345678901234567890123]}}'

@@ -70,6 +70,33 @@ def test_a_child_leaves_its_parents_lock_and_server_alone(skein_server, skein_db
         assert locks.get("a").time == lock.token
 
 
+def test_a_child_that_unwinds_its_parents_coroutine_leaves_the_watch_and_lock_alone(solo, table):
+    code = f"""
+import asyncio, os, select, sys, skeindb.aio
+from skeindb import _aio_driver
+
+async def main():
+    rows = (await skeindb.aio.connect("{solo.http}")).table({table._id})
+    async with rows.lock("lock", ttl="1h") as lock, rows.watch(prefix="w") as watch:
+        await rows.put("w", 1)
+        await anext(watch)
+        connections = set(_aio_driver._OPEN)
+        skeindb.connect("{solo.http}").table({table._id}).put("w", 2)
+        select.select([it.socket for it in connections], [], [], 30)
+        if (child := os.fork()) == 0:
+            await lock.release()
+            sys.exit(0)
+        assert os.waitpid(child, 0)[1] == 0
+        assert (await anext(watch)).value == 2 and await rows.get("lock")
+        assert connections <= set(_aio_driver._OPEN), "the parent has had to reconnect"
+
+asyncio.run(main())
+"""
+    command = [sys.executable, "-W", "ignore::DeprecationWarning", "-c", code]
+    result = subprocess.run(command, capture_output=True, text=True, timeout=60)
+    assert (result.returncode, result.stderr) == (0, "")
+
+
 def test_a_child_does_not_finish_its_parents_transaction_or_upload(db, table):
     parent, exits = os.getpid(), []
 
@@ -196,6 +223,8 @@ def test_the_examples_of_the_readme_run(skein_server, tmp_path):
     readme = (Path(__file__).parents[1] / "README.md").read_text()
     blocks = re.findall(r"```python\n(.*?)```", readme, re.S)
     assert 5 <= len(blocks)
+    # The worker never returns, so test_workflows.py runs it.
+    blocks = [it for it in blocks if "app.serve" not in it]
     code = "\n".join(blocks).replace("localhost:7070", skein_server.url)
     subprocess.run([sys.executable, "-c", code], check=True, timeout=60)
 

@@ -1,9 +1,14 @@
 """Concurrent workflows, on a real server. Each sleep and each failed attempt causes a replay."""
 
 import asyncio
+import json
+import re
+import subprocess
 import sys
 import threading
 from contextlib import suppress
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
 
 import pytest
 from cell import eventually
@@ -125,6 +130,16 @@ async def threaded(_, flow):
 
 
 @app.handler
+async def clock(_, flow):
+    return asyncio.get_running_loop().time()
+
+
+@app.handler
+async def absolute(_, flow):
+    asyncio.get_running_loop().call_at(5, ran.append, "timer")
+
+
+@app.handler
 def exact(_, db):
     db.put("rows", "a", {**db.get("rows", "a"), "n": 2})
 
@@ -180,7 +195,15 @@ def test_a_step_that_nothing_awaits_still_runs(run):
     assert run("forgotten") is None and ran == ["a"]
 
 
-@pytest.mark.parametrize("handler, why", [("unordered", "create_task"), ("threaded", "flow.step")])
+@pytest.mark.parametrize(
+    "handler, why",
+    [
+        ("unordered", "create_task"),
+        ("threaded", "flow.step"),
+        ("clock", "duration"),
+        ("absolute", "duration"),
+    ],
+)
 def test_what_cannot_be_replayed_is_rejected(run, handler, why):
     with pytest.raises(skeindb.AppFailed, match=why):
         run(handler)
@@ -192,3 +215,39 @@ def test_a_handler_keeps_long_numbers(flows, run):
     flows.table("rows").put("a", skeindb.Blob(text, "application/json"))
     run("exact")
     assert flows.table("rows").get("a").raw.data == text.replace(b'"n":1', b'"n":2')
+
+
+def test_the_workflow_of_the_readme_pays_declines_and_times_out(skein_server, skein_db):
+    ended = threading.Event()
+
+    class Bank(BaseHTTPRequestHandler):
+        def do_POST(self):
+            cents = json.loads(self.rfile.read(int(self.headers["Content-Length"])))["cents"]
+            if cents == 3:
+                ended.wait(60)
+                return
+            self.send_response(200 if cents == 1 else 402)
+            self.send_header("Content-Length", "0")
+            self.end_headers()
+
+    readme = (Path(__file__).parents[1] / "README.md").read_text()
+    [code] = [it for it in re.findall(r"```python\n(.*?)```", readme, re.S) if "app.serve" in it]
+    orders = skein_db.create_table("orders")
+
+    def order(cents):
+        return skein_db.call("shop", "order", {"cents": cents}, key=str(cents))
+
+    with ThreadingHTTPServer(("127.0.0.1", 0), Bank) as bank:
+        threading.Thread(target=bank.serve_forever, args=(0.01,), daemon=True).start()
+        code = code.replace("127.0.0.1:8080", f"127.0.0.1:{bank.server_port}")
+        code = code.replace("http://localhost:9990", skein_server.admin_url)
+        with subprocess.Popen([sys.executable, "-c", code]) as worker:
+            try:
+                results = [eventually(lambda: order(1)), order(2), order(3)]
+            finally:
+                worker.kill()
+                ended.set()
+                bank.shutdown()
+    assert (
+        results == [it.value["status"] for it in orders.scan()] == ["paid", "declined", "unknown"]
+    )

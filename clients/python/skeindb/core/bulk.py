@@ -3,6 +3,9 @@
 Rows are written by key, so a retry never adds a row. With a job name, each batch's transaction ID
 is a hash of that name, the table's ID and the batch's keys, so a retry adds no version either.
 The values are not hashed, so the server rejects a job that repeats a batch with different values.
+
+A batch that is merged with the stored rows is conditional on their versions. If one has changed,
+the batch is split in half, so that a busy row does not hold up the others.
 """
 
 from __future__ import annotations
@@ -14,7 +17,7 @@ from contextlib import suppress
 from time import monotonic
 from typing import Any, NamedTuple
 
-from ..errors import Aborted, Decode, Invalid, Refused, Unusable
+from ..errors import Aborted, Contention, Decode, HistoryGone, Invalid, Refused, Stale, Unusable
 from . import requests, rows
 from .batch import Op, op
 from .effects import Sleep, Steps
@@ -23,7 +26,19 @@ from .http import Call
 from .jsonable import to_json
 from .models import load
 from .peers import Peers, Topology
-from .values import JSON, MALFORMED, Blob, Expires, Key, TableName, decode, encode, key_text
+from .values import (
+    JSON,
+    MALFORMED,
+    Blob,
+    Expires,
+    Key,
+    Missing,
+    Row,
+    TableName,
+    decode,
+    encode,
+    key_text,
+)
 
 BATCH_ROWS = 1000
 BATCH_BYTES = 1 << 20
@@ -42,6 +57,10 @@ class EncodedBatch(NamedTuple):
         """A row with a version after `since` fails the batch, or with `or_skip`, is left out."""
         end = b',"conditionTxClock":%d%s}' % (since, b',"orSkip":true' if or_skip else b"")
         return self._replace(ops=[it[:-1] + end for it in self.ops])
+
+    def halves(self) -> list[EncodedBatch]:
+        parts = slice(half := len(self.keys) // 2), slice(half, None)
+        return [self._replace(ops=self.ops[it], keys=self.keys[it]) for it in parts]
 
 
 def _encode_row(table: TableName, it: Op, key_field: str | None, job: str | None) -> bytes:
@@ -102,13 +121,11 @@ def prepare(
 
 def _stored(
     peers: Peers, table: TableName, keys: list[bytes], at: int | None, deadline: float
-) -> Steps[list[Any]]:
-    """The stored form of each row, or `None` if the row is missing or cannot be read."""
+) -> Steps[list[Row[Any] | Missing | None]]:
+    """Returns `None` for each row that cannot be read."""
     try:
-        return [it.raw for it in (yield from rows.read_many(peers, table, keys, at, deadline))]
+        return [*(yield from rows.read_many(peers, table, keys, at, deadline))]
     except Refused as error:
-        if at is not None and error.kind in ("history-gone", "memory-table"):
-            return (yield from _stored(peers, table, keys, None, deadline))
         if error.kind == "too-large" and (half := len(keys) // 2):
             first = yield from _stored(peers, table, keys[:half], at, deadline)
             return first + (yield from _stored(peers, table, keys[half:], at, deadline))
@@ -118,7 +135,8 @@ def _stored(
         return [None] * len(keys)
 
 
-def _respelled_op(respell: Respell, op: bytes, stored: object) -> bytes:
+def _respelled_op(respell: Respell, op: bytes, row: Row[Any] | Missing | None) -> bytes:
+    stored = row.raw if row else None
     head, found, new = op[:-1].partition(b',"value":')
     if found and isinstance(stored, Blob) and stored.content_type == JSON and new != stored.data:
         # Another client may have stored JSON that this one cannot decode or encode.
@@ -128,10 +146,8 @@ def _respelled_op(respell: Respell, op: bytes, stored: object) -> bytes:
     return op
 
 
-def respelled(
-    peers: Peers, batch: EncodedBatch, at: int | None, deadline: float
-) -> Steps[EncodedBatch]:
-    """Applies `respell` to the rows as of `at`. It only chooses among forms of the same cells."""
+def respelled(peers: Peers, batch: EncodedBatch, at: int, deadline: float) -> Steps[EncodedBatch]:
+    """Applies `respell` to the rows as of `at`."""
     if batch.respell is None:
         return batch
     stored = yield from _stored(peers, batch.table, batch.keys, at, deadline)
@@ -162,42 +178,75 @@ def resolve_job(
         raise Unusable(f"a peer sent an invalid topology: {why!r}") from None
 
 
+def _unless_changed(op: bytes, row: Row[Any] | Missing | None) -> bytes:
+    """The condition depends only on the row's version, so a retry can reproduce it."""
+    if row is None:
+        return op
+    return op[:-1] + (b',"conditionTxClock":%d}' % row.time if row else b',"ifNoneMatch":"*"}')
+
+
 def _call(peers: Peers, batch: EncodedBatch, at: int | None, deadline: float) -> Steps[Call]:
-    ops = (yield from respelled(peers, batch, at, deadline)).ops
+    ops = batch.ops
+    if batch.respell is not None:
+        stored = yield from _stored(peers, batch.table, batch.keys, at, deadline)
+        ops = [
+            _unless_changed(_respelled_op(batch.respell, op, row), row)
+            for op, row in zip(ops, stored, strict=True)
+        ]
     return Call("POST", "/batch-write", "", b"[%s]" % b",".join(ops))
 
 
-def _write_once(
-    peers: Peers, batch: EncodedBatch, call: Call, id: str, deadline: float
-) -> Steps[None]:
+def _matches_versions(peers: Peers, batch: EncodedBatch, time: int, deadline: float) -> Steps[bool]:
+    """Whether the batch would leave the JSON rows that are still at this version unchanged."""
+    assert batch.respell
+    stored = yield from _stored(peers, batch.table, batch.keys, None, deadline)
+    return all(
+        _respelled_op(batch.respell, op, row).endswith(b',"value":%s}' % row.raw.data)
+        for op, row in zip(batch.ops, stored, strict=True)
+        if row and row.time == time and isinstance(row.raw, Blob) and row.raw.content_type == JSON
+    )
+
+
+def _write_once(peers: Peers, batch: EncodedBatch, id: str | None, deadline: float) -> Steps[bool]:
+    """Returns false if a row has changed since this attempt, or an earlier one, has read it."""
     try:
+        call = yield from _call(peers, batch, None, deadline)
         yield from requests.write(peers, call, None, deadline, id)
+    except Stale:
+        # Without `respell`, the condition is the caller's.
+        if batch.respell is None:
+            raise
+        return False
     except Refused as error:
         if error.kind != "transaction-id-reused" or batch.respell is None:
             raise
-        # The rows may have changed since. Against its own versions, a batch keeps its spelling.
         if (time := (yield from requests.outcome(peers, id, deadline))) is None:
-            raise
-        call = yield from _call(peers, batch, time, deadline)
-        yield from requests.write(peers, call, None, deadline, id)
+            return False
+        # The rows before the commit yield the original request, which the server compares.
+        try:
+            call = yield from _call(peers, batch, time - 1, deadline)
+        except HistoryGone:
+            if not (yield from _matches_versions(peers, batch, time, deadline)):
+                raise error from None
+        else:
+            yield from requests.write(peers, call, None, deadline, id)
+    return True
 
 
 def write(peers: Peers, batch: EncodedBatch, job: Job | None, deadline: float) -> Steps[None]:
     from hashlib import sha256
 
-    call = yield from _call(peers, batch, None, deadline)
-    if job is None:
-        yield from requests.write(peers, call, None, deadline)
-        return
-    keys, backoff = [key_text(key) for key in batch.keys], requests.Backoff()
-    # An aborted ID stays aborted, so every retry of the task follows the same sequence of IDs.
+    keys, backoff, id = [key_text(key) for key in batch.keys], requests.Backoff(), None
+    # An ID keeps its outcome, so every retry of the task follows the same sequence of IDs.
     for attempt in itertools.count():
-        id = sha256(json.dumps([attempt, job.name, job.table_id, keys]).encode()).hexdigest()
+        if job:
+            id = sha256(json.dumps([attempt, job.name, job.table_id, keys]).encode()).hexdigest()
+        pause = backoff.next()
         try:
-            yield from _write_once(peers, batch, call, id, deadline)
-            return
+            if (yield from _write_once(peers, batch, id, deadline)):
+                return
         except Refused as error:
-            if error.kind != "transaction-id-reused":
+            if job is None or error.kind != "transaction-id-reused":
                 raise
             detail = (
                 f"job {job.name!r} has already sent the keys from {keys[0]!r} to {keys[-1]!r} with "
@@ -205,6 +254,13 @@ def write(peers: Peers, batch: EncodedBatch, job: Job | None, deadline: float) -
             )
             raise Refused(error.status, error.kind, detail, error.request_id) from None
         except Aborted:
-            if deadline <= monotonic() + (pause := backoff.next()):
+            if deadline <= monotonic() + pause:
                 raise
+        else:
+            if 1 < len(keys):
+                for half in batch.halves():
+                    yield from write(peers, half, job, deadline)
+                return
+            if deadline <= monotonic() + pause:
+                raise Contention(attempt + 1)
         yield Sleep(pause)

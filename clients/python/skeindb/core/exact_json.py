@@ -41,6 +41,10 @@ def parse_float(text: str) -> float:
         return ExactFloat(text)
 
 
+NUMBERS = (int, float, ExactFloat)
+"""The types of a decoded number."""
+
+
 def _reject_constant(text: str) -> None:
     raise ValueError(f"{text} is not a JSON number")
 
@@ -81,6 +85,14 @@ def _check(value: Any) -> Any:
     elif type(value) is ExactFloat:
         raise _HasExactFloat
     return value
+
+
+def has_exact_float(value: Any) -> bool:
+    try:
+        _check(value)
+    except _HasExactFloat:
+        return True
+    return False
 
 
 def _key_error(name: object) -> TypeError:

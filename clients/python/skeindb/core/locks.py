@@ -51,7 +51,7 @@ class Lease:
         self.table = table
         self.key = key_text(key_bytes(key))
         self.token = self.version = 0
-        self._process = Owner("lock")
+        self.process = Owner("lock")
         self._mutex = Mutex()
         self._ttl = ttl_seconds
         self._owner = encode(os.urandom(16).hex())
@@ -109,7 +109,7 @@ class Lease:
         self._is_durable = True
 
     def try_acquire(self, peers: Peers, deadline: float) -> Steps[bool]:
-        self._process.check()
+        self.process.check()
         if not self._is_durable:
             yield from self._check_durable(peers, deadline)
         begun = monotonic()
@@ -129,12 +129,12 @@ class Lease:
         return min(self._backoff.next(), left)
 
     def renew(self, peers: Peers, deadline: float) -> Steps[None]:
-        self._process.check()
+        self.process.check()
         return self._mutex.hold(self._renew(peers, deadline), deadline)
 
     def release(self, peers: Peers, deadline: float) -> Steps[None]:
         # A forked child unwinds its parent's `with` and `finally` blocks when it exits.
-        if self._process.is_current():
+        if self.process.is_current():
             yield from self._mutex.hold(self._release(peers, deadline), deadline)
 
     def _renew(self, peers: Peers, deadline: float) -> Steps[None]:

@@ -19,7 +19,7 @@ from uuid import UUID
 
 from ..errors import Decode, Invalid
 from . import origins
-from .exact_json import ExactFloat, parse_float
+from .exact_json import ExactFloat, has_exact_float, parse_float
 from .jsonable import Opaque, is_pydantic, time_text, to_json
 
 Loader = Callable[[Any], Any]
@@ -112,8 +112,26 @@ def _dataclass(model: Any, known: dict[Any, Loader], remembers: bool) -> Loader:
     return load
 
 
+def _with_decimal_texts(value: Any, stored: Any) -> Any:
+    """Quotes each long number that has been loaded as a `Decimal`."""
+    value = origins.content(value)
+    if type(stored) is dict:
+        parts = origins.members(value, stored)
+        return {name: _with_decimal_texts(parts.get(name), it) for name, it in stored.items()}
+    if type(stored) is list and isinstance(value, set | frozenset):
+        return [_with_decimal_texts(next(iter(value), None), it) for it in stored]
+    if type(stored) is list and isinstance(value, origins.SEQUENCES) and len(value) == len(stored):
+        return [*map(_with_decimal_texts, value, stored)]
+    return str(stored) if type(stored) is ExactFloat and isinstance(value, Decimal) else stored
+
+
 def _pydantic(model: Any, remembers: bool, stored: Any) -> Any:
     instance = model.model_validate_json(to_json(stored))
+    # Pydantic's parser rounds a number to a float, but reads the text of a decimal exactly.
+    if has_exact_float(stored) and (quoted := _with_decimal_texts(instance, stored)) != stored:
+        instance = model.model_validate_json(to_json(quoted))
+        if _with_decimal_texts(instance, stored) != quoted:
+            raise ValueError("a union of Decimal and str would round a long number; use Decimal")
     if remembers:
         origins.attach(instance, stored)
     return instance

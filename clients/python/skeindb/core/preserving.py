@@ -8,15 +8,29 @@ members of `stored` that `base` lacks, which are the fields that the model does 
 from __future__ import annotations
 
 from collections import defaultdict, deque
+from collections.abc import Hashable, Sequence
 from dataclasses import is_dataclass
+from decimal import Decimal
 from typing import Any
 
-from .exact_json import encoder, from_json
+from .exact_json import NUMBERS, ExactFloat, encoder, from_json
 from .jsonable import is_pydantic, jsonable, to_json
 from .models import MISMATCH, loader
 from .origins import SEQUENCES, content, declared_type, members, origin_of
 
 _ABSENT: Any = object()
+
+
+class _NumberText(str):
+    """The text of a `Decimal` that replaces a stored number, and so becomes a number at the end."""
+
+
+def _with_numbers(merged: Any) -> Any:
+    if type(merged) is dict:
+        return {name: _with_numbers(it) for name, it in merged.items()}
+    if type(merged) is list:
+        return [_with_numbers(it) for it in merged]
+    return ExactFloat(str(merged)) if type(merged) is _NumberText else merged
 
 
 def _plain(value: Any) -> Any:
@@ -95,24 +109,39 @@ def _merged_parts(value: Any, new: Any, base: Any, stored: Any, in_pydantic: boo
     if type(new) is list and isinstance(value, SEQUENCES) and len(value) == len(new):
         return [
             _merged(part, it, old[0], old[1], in_pydantic)
-            for part, it, old in zip(value, new, _counterparts(new, base, stored), strict=True)
+            for part, it, old in zip(value, new, _old_elements(new, base, stored), strict=True)
         ]
-    return stored if _is_same(new, base) else new
+    if _is_same(new, base):
+        return stored
+    if isinstance(value, Decimal) and type(stored) in NUMBERS and type(base) is type(new) is str:
+        if not value.is_finite():
+            raise ValueError(f"{value} cannot replace a number")
+        return _NumberText(new) if new == str(value) else new
+    return new
 
 
-def _counterparts(new: list[Any], base: Any, stored: Any) -> list[tuple[Any, Any]]:
-    """Pairs each element with an equal old one, or else with the next old one that is left."""
+def counterparts(new: Sequence[Hashable], old: Sequence[Hashable]) -> list[int | None]:
+    """For each element, the position of an equal old one, or else of the next one that is left."""
+    positions: defaultdict[Hashable, deque[int]] = defaultdict(deque)
+    for position, it in enumerate(old):
+        positions[it].append(position)
+    found = [equal.popleft() if (equal := positions.get(it)) else None for it in new]
+    left = sorted(position for equal in positions.values() for position in equal)
+    if len(left) != found.count(None):
+        return found
+    rest = iter(left)
+    return [next(rest) if it is None else it for it in found]
+
+
+def _old_elements(new: list[Any], base: Any, stored: Any) -> list[tuple[Any, Any]]:
+    """The base and the stored form of each element."""
     nothing = _ABSENT, _ABSENT
     if not (type(base) is type(stored) is list) or len(base) != len(stored):
         return [nothing] * len(new)
-    positions: defaultdict[str, deque[int]] = defaultdict(deque)
-    for position, it in enumerate(base):
-        positions[repr(it)].append(position)
-    found = [equal.popleft() if (equal := positions.get(repr(it))) else None for it in new]
-    left = sorted(position for equal in positions.values() for position in equal)
-    if len(left) == found.count(None):
-        rest = iter(left)
-        found = [next(rest) if it is None else it for it in found]
+    if stored and all(type(it) in NUMBERS for it in stored) and type(base[0]) is str:
+        # An additional decimal takes the form of its neighbours.
+        nothing = base[0], stored[0]
+    found = counterparts([*map(repr, new)], [*map(repr, base)])
     return [nothing if it is None else (base[it], stored[it]) for it in found]
 
 
@@ -120,7 +149,7 @@ def _convert(value: Any) -> Any:
     converted = jsonable(value)
     if origin_of(value) is None and not is_pydantic(type(value)):
         return converted
-    return _merged(value, _plain(converted), _ABSENT, _ABSENT, False)
+    return _with_numbers(_merged(value, _plain(converted), _ABSENT, _ABSENT, False))
 
 
 stored_json = encoder(_convert)
@@ -137,4 +166,4 @@ def replacement_json(value: Any, model: Any, stored: Any) -> str:
         is_successor = False
     if not is_successor:
         return stored_json(value)
-    return to_json(_merged_with_origin(value, _plain(value), model, stored))
+    return to_json(_with_numbers(_merged_with_origin(value, _plain(value), model, stored)))

@@ -220,7 +220,7 @@ mod tests {
         // and `schema show`, which print a file, and `export`, which always prints JSON.
         const WITHOUT_DATA: &str = "app dev, app pause, app remove, app replay, app resume, \
             app secret remove, app secret set, \
-            atlas apply, atlas cancel, atlas watch, cert ca, cert peer, completions, console, \
+            atlas apply, atlas cancel, atlas watch, cert ca, cert peer, clock accept, completions, console, \
             demo-sweeper, drain, drive attach, drive drain, drive recover, export, forget, group apply, \
             group failover, group remove, group switchover, man, rejoin, schema apply, schema show, serve, \
             tickets, upgrade finalize";

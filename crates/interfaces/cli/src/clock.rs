@@ -26,7 +26,11 @@ pub struct ClockArgs {
 #[derive(Debug, Subcommand)]
 pub enum ClockVerb {
     /// Compare the cell time with the peers' wall clocks
-    Show,
+    Show {
+        /// Print JSON
+        #[arg(long)]
+        json: bool,
+    },
     /// Step the cell time to the wall clocks; a step forward cannot be undone
     Accept {
         /// Do not ask for confirmation
@@ -40,6 +44,10 @@ pub async fn run(ClockArgs { admin, verb }: ClockArgs) -> Result<Exit, CliError>
     let what = "cannot compare the clocks";
     let mut server = connection(&admin, what)?;
     let response = request(&mut server, &admin, what, Call::new(Method::GET, "/admin/clock")).await?;
+    if let ClockVerb::Show { json: true } = verb {
+        output::out(String::from_utf8_lossy(&response.body).trim_end());
+        return Ok(Exit::Done);
+    }
     let ClockStatus { time, step_seconds } = parse(&response, what)?;
     output::out(format_args!("cell time:  {}", moment(TxClock(time))));
     if step_seconds == 0 {

@@ -382,7 +382,8 @@ pub fn explain(kind: AlertKind) -> (&'static str, &'static str) {
              waiting for a lost cell, run `skein group failover`",
         ),
         AlertKind::DivergentWrites => (
-            "some acknowledged writes were not carried over in a failover; they are kept for 90 days",
+            "a failover has left out acknowledged writes, or a new replica had rows of its own; they are \
+             kept for 90 days",
             "list the writes with `skein group divergent`, then apply or discard them",
         ),
         AlertKind::JobFailing => (
@@ -408,15 +409,17 @@ pub fn explain(kind: AlertKind) -> (&'static str, &'static str) {
         ),
         AlertKind::ClockStepped => (
             "the wall clocks have stepped, and the cell time has not followed them",
-            "correct the clocks; if they are right, run `skein clock accept`",
+            "see the step with `skein clock show`; correct the clocks or, if they are right, run `skein \
+             clock accept`",
         ),
         AlertKind::RetentionShortened => (
             "a disk is nearly full, so tables with the default retention keep less history",
-            "free or add disk space; set `retain` on the tables whose history you need",
+            "free or add disk space; set `retain` on the tables whose history matters more than new \
+             writes",
         ),
         AlertKind::ZoneAtRisk => (
             "a majority of a cohort's replicas is in one zone, although there are enough zones",
-            "run `skein atlas apply --spread all`",
+            "move replicas to other zones with `skein atlas apply --spread all`",
         ),
         AlertKind::BackupLate => (
             "backups are failing, or are more than a minute behind",

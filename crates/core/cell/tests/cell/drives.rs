@@ -42,8 +42,14 @@ fn open_log(disk: Arc<dyn Disk>, options: LogOptions) -> Result<Log, LogError> {
 
 async fn start(drives: &MemDrives) -> Cell {
     let options = LogOptions { segment_bytes: SEGMENT_BYTES, ..LogOptions::default() };
+    thread_local! {
+        /// The wall clock follows the test's paused time, also across restarts.
+        static BEGAN: (u64, Instant) = (crate::peers::now(), Instant::now());
+    }
+    let (wall, began) = BEGAN.with(|it| *it);
     let options = CellOptions {
         solo: true,
+        wall: Arc::new(move || wall + began.elapsed().as_micros() as u64),
         drives: Some(Arc::new(drives.clone())),
         log: Some(open_log(drives.log_disk(), options).unwrap()),
         open_log: Arc::new(open_log),

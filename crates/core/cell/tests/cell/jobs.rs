@@ -61,6 +61,8 @@ impl Job for Faulty {
 async fn a_failing_job_is_retried_and_one_that_panics_raises_an_alert() {
     let mut peers = Peers::new();
     peers.start_solo(1).await;
+    // A change of the catalog would end the pause between two attempts.
+    peers.until("the catalog is quiet", |peers| peers.cell(1).state().additions.active_since.is_some()).await;
     peers.cell(1).start_job(Faulty(2));
     let job = |peers: &Peers| status(peers.cell(1), "faulty").unwrap();
     let has_alert =

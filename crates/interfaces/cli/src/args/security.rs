@@ -44,7 +44,8 @@ SKEIN_TOKEN. On a server's machine, you can instead set SKEIN_DIR to the data di
 server writes a new token with all permissions each time it starts.
 
 The get, read and write permissions take a table, a table with a key prefix (read orders/\"eu:\"),
-or *. The copy permission takes the name of a replication group, and call the name of an app.
+or *. So does history, which extends get or read to versions from before the grant.
+The copy permission takes the name of a replication group, and call the name of an app.
 The observe, operate, schema, backup, access and all permissions take no argument.";
 
 /// Arguments of `skein cert`.

@@ -61,6 +61,12 @@ pub(crate) async fn tx_status(
             add_headers(&mut response, view.describe_write(time));
             Ok(response)
         }
-        Some(TxStatus::Aborted) => Err(aborted().header(TRANSACTION_ID, said)),
+        Some(TxStatus::Aborted) => {
+            let mut problem = aborted().header(TRANSACTION_ID, said);
+            if view.user().number().is_some() {
+                problem.detail += &format!(" This applies only to writes by user {}.", view.user().name());
+            }
+            Err(problem)
+        }
     }
 }

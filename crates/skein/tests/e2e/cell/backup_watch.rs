@@ -267,7 +267,8 @@ fn a_server_warns_if_its_last_writes_cannot_be_restored() {
     let unmount: fn(&str) = |target| fs::rename(target, format!("{target}.unmounted")).unwrap();
     let delete_runs =
         |target: &str| files_in(target, "runs").iter().for_each(|it| fs::remove_file(it).unwrap());
-    for (damage, cause) in [(unmount, "the directory is missing"), (delete_runs, "backups are damaged")] {
+    // A write that races with the rename creates the directory again, so it is missing or empty.
+    for (damage, cause) in [(unmount, "; mount "), (delete_runs, "backups are damaged")] {
         let ground = Ground::new();
         let (dir, target) = (path(&ground, "db"), path(&ground, "backups"));
         let mut peer = solo(&dir, &["--backup-to", &target]);

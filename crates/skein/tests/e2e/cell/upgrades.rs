@@ -118,7 +118,7 @@ fn the_old_release_reads_directories_and_backups_until_the_upgrade_is_finalised(
         .unwrap()
         .flat_map(|it| it.unwrap().path().join("backups").read_dir());
     std::fs::write(manifests.flatten().map(|it| it.unwrap().path()).max().unwrap(), "noise").unwrap();
-    let restored = run(&["restore", &path("backups"), &path("rolled-back"), "--at", at]);
+    let restored = run(&["restore", &path("backups"), &path("rolled-back"), "--at", at, "--outdated-users"]);
     assert!(restored.status.success(), "{}", said(&restored));
     assert_eq!(
         get(&Server::start(&["--solo"], &ground.path("rolled-back")).http, "/table/1?key=a").body,
@@ -179,7 +179,8 @@ fn later_writes_can_be_restored_into_a_rolled_back_cell_that_shares_the_backup_t
     let cell = upgraded.status()["cell"].as_str().unwrap().to_owned();
     upgraded.server.stop();
 
-    let output = run(&["restore", &target, &dir, "--at", listed.split_whitespace().last().unwrap()]);
+    let at = listed.split_whitespace().last().unwrap();
+    let output = run(&["restore", &target, &dir, "--at", at, "--outdated-users"]);
     assert!(output.status.success(), "{}", said(&output));
     let restored = Server::start(&["--solo"], Path::new(&dir));
     succeed(skein(), &restored, &["backup", "create", &target]);

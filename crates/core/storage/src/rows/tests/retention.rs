@@ -98,7 +98,8 @@ fn reclaims(engine: Arc<dyn Engine>) {
     raise(&rows, 49, None, time_of(0));
     let mut changes = Changes::at(50, Bytes::new());
     changes.horizons.push((Some(TABLES[1]), TxClock(25)));
-    changes.horizons.push((None, TxClock(20)));
+    // The outcomes have fingerprints, so they outlast the default horizon by eight days.
+    changes.horizons.push((None, TxClock(20 + 8 * 86_400_000_000)));
     rows.apply(changes).unwrap();
     reclaim(&rows);
     assert_eq!(counts(), [1, 2, 3], "the first version, and the first outcome");

@@ -52,11 +52,13 @@ impl Complaints {
             None => {}
         }
     }
-}
 
-/// Writes one indented line per reason, in file order.
-impl fmt::Display for Complaints {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+    /// Displays one indented line per reason, in file order. `unit` is what the numbers count.
+    pub fn list(&self, unit: &str) -> impl fmt::Display {
+        fmt::from_fn(move |f| self.write(f, unit))
+    }
+
+    fn write(&self, f: &mut fmt::Formatter<'_>, unit: &str) -> fmt::Result {
         let mut reasons: Vec<&Reason> = self.reasons.iter().collect();
         reasons.sort_by_key(|reason| reason.lines.first());
         for Reason { reason, count, lines } in reasons {
@@ -64,9 +66,9 @@ impl fmt::Display for Complaints {
             let more = count - lines.len() as u64;
             let (last, first) = numbers.split_last().map_or(("", &[][..]), |(last, first)| (last, first));
             match (first, more) {
-                ([], 0) => write!(f, "\n  line {last}: {reason}")?,
-                (_, 0) => write!(f, "\n  lines {} and {last}: {reason}", first.join(", "))?,
-                _ => write!(f, "\n  lines {} and {more} more: {reason}", numbers.join(", "))?,
+                ([], 0) => write!(f, "\n  {unit} {last}: {reason}")?,
+                (_, 0) => write!(f, "\n  {unit}s {} and {last}: {reason}", first.join(", "))?,
+                _ => write!(f, "\n  {unit}s {} and {more} more: {reason}", numbers.join(", "))?,
             }
         }
         match self.total - self.reasons.iter().map(|reason| reason.count).sum::<u64>() {
@@ -99,21 +101,22 @@ mod tests {
     fn equal_reasons_take_one_line() {
         let no_key = |line| (line, "it has no key".to_owned());
         let mut all = complaints([no_key(9), (2, "nonsense".to_owned()), no_key(3)]);
-        assert_eq!(all.to_string(), "\n  line 2: nonsense\n  lines 3 and 9: it has no key");
+        assert_eq!(all.list("line").to_string(), "\n  line 2: nonsense\n  lines 3 and 9: it has no key");
+        assert!(all.list("row").to_string().starts_with("\n  row 2: nonsense\n  rows 3"));
         all.merge(&complaints((10..7000).map(no_key)));
         assert_eq!(all.total, 6993);
         assert!(
-            all.to_string().ends_with("\n  lines 3, 9, 10, 11, 12 and 6987 more: it has no key"),
-            "{all}"
+            all.list("line").to_string().ends_with("\n  lines 3, 9, 10, 11, 12 and 6987 more: it has no key"),
+            "{all:?}"
         );
     }
 
     #[test]
     fn many_different_reasons_are_counted_in_the_end() {
         let mut all = complaints((1..=50).map(|line| (line, format!("reason {line}"))));
-        assert!(all.to_string().ends_with("\n  line 20: reason 20\n  and 30 more"), "{all}");
+        assert!(all.list("line").to_string().ends_with("\n  line 20: reason 20\n  and 30 more"), "{all:?}");
         all.merge(&all.clone());
         assert_eq!(all.total, 100);
-        assert!(all.to_string().ends_with("\n  and 60 more"), "{all}");
+        assert!(all.list("line").to_string().ends_with("\n  and 60 more"), "{all:?}");
     }
 }

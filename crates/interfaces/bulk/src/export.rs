@@ -13,6 +13,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde::Deserialize;
 use serde_json::value::RawValue;
+use std::path::Path;
 
 /// The format of an export.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
@@ -23,6 +24,37 @@ pub enum ExportFormat {
     Csv,
     /// Apache Parquet with a column for each field
     Parquet,
+}
+
+impl ExportFormat {
+    /// The format to write, given `--format` and `--out`.
+    ///
+    /// # Errors
+    ///
+    /// The cause and the remedy, if the file's name promises something that an export cannot write.
+    pub fn choose(
+        named: Option<ExportFormat>,
+        out: Option<&Path>,
+    ) -> Result<ExportFormat, (String, &'static str)> {
+        let extension = out.and_then(Path::extension).unwrap_or_default().to_string_lossy().to_lowercase();
+        match (extension.as_str(), named) {
+            ("gz" | "tgz" | "zst" | "zstd" | "bz2" | "xz" | "lz4" | "br" | "zip" | "7z", _) => Err((
+                format!("--out ends in .{extension}, but an export is not compressed"),
+                "omit --out and pipe the output through a compressor, as in `| gzip > FILE`",
+            )),
+            (_, Some(format)) => Ok(format),
+            ("csv", None) => Ok(ExportFormat::Csv),
+            ("parquet", None) => Ok(ExportFormat::Parquet),
+            (
+                "tsv" | "tab" | "xlsx" | "xls" | "ods" | "xml" | "sql" | "avro" | "orc" | "arrow" | "feather",
+                None,
+            ) => Err((
+                format!("--out ends in .{extension}, but an export is JSON Lines, CSV or Parquet"),
+                "end the name in .jsonl, .csv or .parquet, or add --format; spreadsheets open CSV",
+            )),
+            _ => Ok(ExportFormat::Jsonl),
+        }
+    }
 }
 
 /// Why a response cannot be converted.
@@ -219,6 +251,18 @@ mod tests {
         assert!(refused.to_string().contains("row 2"), "{refused}");
         assert!(cut(&[b"[{\"key\":\"a\",\"time\":1,\"value\":1}"], false).is_err());
         assert!(cut(&[], false).is_err());
+    }
+
+    #[test]
+    fn a_name_that_promises_another_format_is_rejected() {
+        let choose = |named, out: &str| ExportFormat::choose(named, Some(Path::new(out)));
+        for out in ["o.csv.gz", "o.tsv", "o.XLSX"] {
+            assert!(choose(None, out).is_err(), "{out}");
+        }
+        assert!(choose(Some(ExportFormat::Csv), "o.csv.gz").unwrap_err().0.contains("not compressed"));
+        assert_eq!(choose(Some(ExportFormat::Csv), "o.xls"), Ok(ExportFormat::Csv));
+        assert_eq!(choose(None, "o.Parquet"), Ok(ExportFormat::Parquet));
+        assert_eq!(choose(None, "dump"), Ok(ExportFormat::Jsonl));
     }
 
     #[test]

@@ -45,6 +45,7 @@ const AHEAD_MAX: usize = 100;
 const AHEAD_BYTES_MAX: usize = 1 << 20;
 /// Number of members or columns that an error message lists.
 const NAMES_MAX: usize = 12;
+const UTF8_BOM: &[u8] = "\u{feff}".as_bytes();
 
 /// A row of the file.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -87,6 +88,7 @@ pub struct Observations {
     pub read_bytes: AtomicU64,
     /// Whether the file is compressed, so that its size says little about the number of rows.
     pub is_compressed: AtomicBool,
+    is_parquet: AtomicBool,
     is_interpreted: AtomicBool,
     notices: Mutex<Vec<String>>,
 }
@@ -95,6 +97,11 @@ impl Observations {
     /// Removes and returns the messages about choices that the user may want to change.
     pub fn take_notices(&self) -> Vec<String> {
         std::mem::take(&mut *locked(&self.notices))
+    }
+
+    /// What the numbers in [`Row::line`] count.
+    pub fn unit(&self) -> &'static str {
+        if self.is_parquet.load(Relaxed) { "row" } else { "line" }
     }
 
     /// Records that a row is not [literal](is_literal).
@@ -127,6 +134,13 @@ pub fn open(
             _ => bytes.spool()?,
         };
         return Ok(Box::new(parquet::Parquet::open(file, options, observed)?));
+    }
+    if let Some(encoding) = options.encoding.as_ref().filter(|name| *name != "UTF-8")
+        && bytes.peek(UTF8_BOM.len())?.starts_with(UTF8_BOM)
+    {
+        return Err(wrong_option(format!(
+            "the file begins with a UTF-8 byte order mark, so it is not in {encoding}; omit --encoding"
+        )));
     }
     let mut text = bytes.decode(options);
     let layout = match options.format {

@@ -48,7 +48,8 @@ pub async fn run(args: ExportArgs) -> Result<Exit, CliError> {
     let failed = || CliError::new(Exit::Failed, format!("cannot export {}", args.table));
     let target: Target =
         args.url.parse().map_err(|e| CliError::new(Exit::Config, "cannot export").because(e))?;
-    let format = args.format.unwrap_or_else(|| format_of(args.out.as_deref()));
+    let format = ExportFormat::choose(args.format, args.out.as_deref())
+        .map_err(|(cause, next)| CliError::new(Exit::Config, "cannot export").because(cause).next(next))?;
     if args.values_only && format != ExportFormat::Jsonl {
         return Err(CliError::new(Exit::Config, "cannot export")
             .because("--values-only applies only to JSON Lines")
@@ -93,14 +94,6 @@ pub async fn run(args: ExportArgs) -> Result<Exit, CliError> {
             ExportError::Write { .. } => "free some space at the destination, then run the command again",
             _ => "the output is incomplete; run the command again",
         })),
-    }
-}
-
-fn format_of(out: Option<&Path>) -> ExportFormat {
-    match out.and_then(Path::extension) {
-        Some(extension) if extension.eq_ignore_ascii_case("csv") => ExportFormat::Csv,
-        Some(extension) if extension.eq_ignore_ascii_case("parquet") => ExportFormat::Parquet,
-        _ => ExportFormat::Jsonl,
     }
 }
 

@@ -83,11 +83,11 @@ pub async fn run(args: ImportArgs) -> Result<Exit, CliError> {
     let started = Instant::now();
     let outcome = import.run(&mut notes, stop).await;
     signals.abort();
-    let summary = outcome?;
+    let (summary, unit) = outcome?;
     if let Notes::File(path) = &notes {
         Progress::remove(path).map_err(|e| import.cannot_note(&e))?;
     }
-    let text = report(&summary, &import.table, started.elapsed());
+    let text = report(&summary, &import.table, unit, started.elapsed());
     if args.json {
         if !summary.is_complete() {
             output::err(text);
@@ -110,7 +110,7 @@ fn print_notices(observed: &Observations) {
     }
 }
 
-fn report(summary: &Summary, table: &str, took: Duration) -> String {
+fn report(summary: &Summary, table: &str, unit: &str, took: Duration) -> String {
     let Summary { rows, rows_before, bad, repeated } = summary;
     let rate = *rows as f64 / took.as_secs_f64().max(0.001);
     let count = |number: u64, what: &str| output::count(number as usize, what);
@@ -120,12 +120,16 @@ fn report(summary: &Summary, table: &str, took: Duration) -> String {
         text.push_str(&format!("; an earlier run had already imported {}", count(*rows_before, "row")));
     }
     if bad.total != 0 {
-        text.push_str(&format!("\nskipped {}:{bad}", count(bad.total, "invalid line")));
+        text.push_str(&format!(
+            "\nskipped {}:{}",
+            count(bad.total, &format!("invalid {unit}")),
+            bad.list(unit)
+        ));
     }
     if repeated.total != 0 {
         let rows = count(repeated.total, "row");
         let earlier = if repeated.total == 1 { "an earlier row" } else { "earlier rows" };
-        text.push_str(&format!("\n{rows} replaced {earlier} with the same key:{repeated}"));
+        text.push_str(&format!("\n{rows} replaced {earlier} with the same key:{}", repeated.list(unit)));
     }
     text
 }
@@ -198,7 +202,12 @@ impl Import {
     }
 
     /// Runs the import. Validates the file and then the server before making any changes.
-    async fn run(&self, notes: &mut Notes<'_>, stop: watch::Receiver<bool>) -> Result<Summary, CliError> {
+    /// Returns the summary, and what its line numbers count.
+    async fn run(
+        &self,
+        notes: &mut Notes<'_>,
+        stop: watch::Receiver<bool>,
+    ) -> Result<(Summary, &'static str), CliError> {
         let observed = Arc::new(Observations::default());
         let (file, source) = self.open(notes, observed.clone(), stop.clone()).await?;
         print_notices(&observed);
@@ -259,7 +268,7 @@ impl Import {
         let noted = notes.save(&progress.at(reached)).await;
         let summary = meter.summary();
         ended.map_err(|error| self.stopped(error, notes, noted.is_ok(), &summary))?;
-        Ok(summary)
+        Ok((summary, observed.unit()))
     }
 
     /// Opens the file and reads up to its first row. An input that can be read only once, such as a
@@ -296,8 +305,9 @@ impl Import {
         // once.
         let is_file = facts != FileFacts::default();
         let (name, options) = (self.file.clone(), self.read.clone());
+        let shared = observed.clone();
         let looking = tokio::task::spawn_blocking(move || {
-            source::look_ahead(source::open(input, &name, &options, &observed)?, is_file)
+            source::look_ahead(source::open(input, &name, &options, &shared)?, is_file)
         });
         let looked = tokio::select! {
             looked = looking => looked.map_err(io::Error::from).and_then(|looked| looked),
@@ -307,12 +317,13 @@ impl Import {
         };
         let next = "nothing was imported; correct the file or the command, and run it again";
         let source = looked.map_err(|e| cannot_read(e).next(next))?.map_err(|bad| {
-            self.trouble(Exit::Failed)
-                .because(format!("none of the first {} lines is a valid row:{bad}", bad.total))
-                .next(
-                    "nothing was imported; check --key, which names the field or column that contains \
-                    the row's key, and --format",
-                )
+            let unit = observed.unit();
+            let lines = match bad.total {
+                1 => "the only row is invalid".to_owned(),
+                total if unit == "row" => format!("none of the first {total} rows is valid"),
+                total => format!("none of the first {total} lines is a valid row"),
+            };
+            self.trouble(Exit::Failed).because(format!("{lines}:{}", bad.list(unit))).next(next)
         })?;
         // `serve --import` has no flags, and always asks for numbers.
         match (self.read.csv_flag().filter(|_| !matches!(notes, Notes::Cell(_))), source.format()) {

@@ -25,6 +25,8 @@ enum Values {
 
 struct Column {
     name: String,
+    /// Whether pandas would read the column's integers as doubles.
+    is_sparse: bool,
     values: Values,
     /// For each row, 1 if it has a value and 0 otherwise.
     definitions: Vec<i16>,
@@ -33,13 +35,22 @@ struct Column {
 impl Column {
     fn new(name: &str, kind: Kind) -> Column {
         let values = match kind {
+            // An import would misread these names without a suffix.
+            _ if name.ends_with(flat::JSON_SUFFIX) || name.starts_with(flat::PANDAS_INDEX) => {
+                Values::Json(Vec::new())
+            }
             Kind::Boolean => Values::Boolean(Vec::new()),
-            Kind::Integer => Values::Integer(Vec::new()),
+            Kind::Integer | Kind::SparseInteger => Values::Integer(Vec::new()),
             Kind::Number => Values::Number(Vec::new()),
             Kind::Text | Kind::Null => Values::Text(Vec::new()),
             Kind::Json => Values::Json(Vec::new()),
         };
-        Column { name: name.to_owned(), values, definitions: Vec::new() }
+        Column {
+            name: name.to_owned(),
+            is_sparse: kind == Kind::SparseInteger,
+            values,
+            definitions: Vec::new(),
+        }
     }
 
     fn field(&self) -> io::Result<Arc<Type>> {
@@ -50,8 +61,9 @@ impl Column {
             Values::Text(_) => (PhysicalType::BYTE_ARRAY, Some(LogicalType::String)),
             Values::Json(_) => (PhysicalType::BYTE_ARRAY, Some(LogicalType::Json)),
         };
-        let builder =
-            Type::primitive_type_builder(&self.name, physical).with_repetition(Repetition::OPTIONAL);
+        let has_suffix = matches!(self.values, Values::Json(_)) && self.name != flat::EXACT;
+        let name = format!("{}{}", self.name, if has_suffix { flat::JSON_SUFFIX } else { "" });
+        let builder = Type::primitive_type_builder(&name, physical).with_repetition(Repetition::OPTIONAL);
         Ok(Arc::new(builder.with_logical_type(logical).build()?))
     }
 
@@ -62,11 +74,15 @@ impl Column {
         let Some(json) = value else { return Ok(cell.is_none()) };
         match &mut self.values {
             Values::Boolean(values) => values.push(json == "true"),
-            Values::Integer(values) => values.push(json.parse().map_err(io::Error::other)?),
+            Values::Integer(values) => {
+                let integer: i64 = json.parse().map_err(io::Error::other)?;
+                values.push(integer);
+                return Ok(!self.is_sparse || integer.unsigned_abs() <= 1 << f64::MANTISSA_DIGITS);
+            }
             Values::Number(values) => {
                 let number = json.parse().map_err(io::Error::other)?;
                 values.push(number);
-                return Ok(serde_json::to_string(&number)? == json);
+                return Ok(flat::shorten_double(&serde_json::to_vec(&number)?) == json.as_bytes());
             }
             Values::Text(values) => {
                 values.push(json_text::string(json).unwrap_or_default().as_bytes().into())

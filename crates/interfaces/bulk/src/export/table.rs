@@ -18,6 +18,8 @@ pub enum Kind {
     Null,
     Boolean,
     Integer,
+    /// Integers in a column that also has empty cells.
+    SparseInteger,
     Number,
     Text,
     Json,
@@ -123,14 +125,24 @@ pub fn write_table(mut lines: &File, format: ExportFormat, out: &mut (dyn Write 
         }
         io::Result::Ok(())
     };
+    let (mut rows, mut integers) = (0u64, Vec::<u64>::new());
     for_each_line(&mut |line| {
-        for (at, json) in schema.cells(line)? {
-            let kind = &mut schema.columns[at].1;
-            *kind = kind.join(Kind::of(json));
+        let cells = schema.cells(line)?;
+        rows += 1;
+        integers.resize(schema.columns.len(), 0);
+        for (at, json) in cells {
+            let (kind, found) = (&mut schema.columns[at].1, Kind::of(json));
+            *kind = kind.join(found);
+            integers[at] += u64::from(found == Kind::Integer);
         }
         Ok(())
     })?;
-    let columns = schema.columns.clone();
+    let mut columns = schema.columns.clone();
+    for ((_, kind), count) in columns.iter_mut().zip(integers) {
+        if *kind == Kind::Integer && count < rows {
+            *kind = Kind::SparseInteger;
+        }
+    }
     let mut for_each_row = |visit: &mut dyn FnMut(&[Option<&str>]) -> io::Result<()>| {
         for_each_line(&mut |line| {
             let mut row = vec![None; columns.len()];

@@ -3,7 +3,7 @@
 use super::key::{self, KeyFields};
 use super::{Format, Observations, Row, exported, no_key, row, some, wrong_option};
 use crate::flat;
-use crate::json_text::{self, for_each_member};
+use crate::json_text;
 use crate::options::ReadOptions;
 use bytes::Bytes;
 use std::collections::HashSet;
@@ -27,11 +27,11 @@ impl Cells {
         self.ends.push(self.json.len());
     }
 
-    fn get(&self, at: usize) -> &[u8] {
+    pub fn get(&self, at: usize) -> &[u8] {
         &self.json[at.checked_sub(1).map_or(0, |before| self.ends[before])..self.ends[at]]
     }
 
-    fn text(&self, at: usize) -> Result<&str, String> {
+    pub fn text(&self, at: usize) -> Result<&str, String> {
         str::from_utf8(self.get(at)).map_err(|error| error.to_string())
     }
 }
@@ -41,6 +41,8 @@ pub struct Columns {
     pub names: Vec<String>,
     /// For each column, `"name":`.
     prefixes: Vec<Vec<u8>>,
+    /// For each column, whether its name has the prefix of an export's own columns.
+    is_reserved: Vec<bool>,
     /// The key's fields and their columns. `None` if `skein export` wrote the table.
     key: Option<(KeyFields, Vec<usize>)>,
 }
@@ -82,7 +84,8 @@ impl Columns {
             prefix.push(b':');
             prefix
         };
-        Ok(Columns { prefixes: names.iter().map(prefix).collect(), names, key })
+        let is_reserved = names.iter().map(|name| name.starts_with(flat::PREFIX)).collect();
+        Ok(Columns { prefixes: names.iter().map(prefix).collect(), is_reserved, names, key })
     }
 
     /// The kind of rows, given the kind for a table that is not an export.
@@ -94,35 +97,48 @@ impl Columns {
         assert_eq!(cells.ends.len(), self.names.len(), "a row has a cell for each column");
         let Some((fields, columns)) = &self.key else { return self.exported_row(line, cells) };
         let key = fields.build("column ", |at, _| cells.text(columns[at]))?;
-        let prefix_bytes: usize = self.prefixes.iter().map(|prefix| prefix.len() + 1).sum();
-        let mut value = Vec::with_capacity(prefix_bytes + cells.json.len() + 1);
-        value.push(b'{');
-        for (at, prefix) in self.prefixes.iter().enumerate() {
-            push_member(&mut value, prefix, cells.get(at));
-        }
-        value.push(b'}');
-        row(line, key, value.into())
+        row(line, key, self.object(cells, |_| true).into())
     }
 
-    /// Rebuilds the line that an export in JSON Lines would have.
+    /// An object with the cells of the chosen columns.
+    fn object(&self, cells: &Cells, is_chosen: impl Fn(usize) -> bool) -> Vec<u8> {
+        let prefix_bytes: usize = self.prefixes.iter().map(|prefix| prefix.len() + 1).sum();
+        let mut object = Vec::with_capacity(prefix_bytes + cells.json.len() + 1);
+        object.push(b'{');
+        for (at, prefix) in self.prefixes.iter().enumerate().filter(|(at, _)| is_chosen(*at)) {
+            push_member(&mut object, prefix, cells.get(at));
+        }
+        object.push(b'}');
+        object
+    }
+
+    /// Unless the row has just a key and fields, rebuilds the line that an export in JSON Lines
+    /// would have.
     fn exported_row(&self, line: u64, cells: &Cells) -> Result<Row, String> {
-        let mut json = Vec::with_capacity(2 * cells.json.len() + 64);
-        let (mut fields, mut value) = (Vec::with_capacity(json.capacity()), None);
+        let fields = self.object(cells, |at| !self.is_reserved[at]);
+        let members = (0..self.names.len()).filter(|at| {
+            self.is_reserved[*at] && !cells.get(*at).is_empty() && self.names[*at] != flat::EXACT
+        });
+        let mut others = members.clone();
+        if let (Some(at), None) = (others.next(), others.next())
+            && self.names[at] == flat::KEY
+            && let Some(key) = json_text::string(cells.text(at)?)
+        {
+            return Ok(Row { ttl: Some(None), ..row(line, key.into_owned(), fields.into())? });
+        }
+        let (mut json, mut value) = (Vec::with_capacity(fields.capacity() + 16), None);
         json.push(b'{');
-        fields.push(b'{');
-        for (at, (name, prefix)) in self.names.iter().zip(&self.prefixes).enumerate() {
-            match (name.as_str(), cells.get(at)) {
-                (flat::EXACT, _) | (_, []) => {}
+        for at in members {
+            let prefix = &self.prefixes[at];
+            match (self.names[at].as_str(), cells.get(at)) {
                 (flat::VALUE, cell) => value = Some(cell),
                 // A key that was typed into a spreadsheet.
                 (flat::KEY, cell @ [b'-' | b'0'..=b'9', ..]) => {
                     push_member(&mut json, prefix, &[b"\"", cell, b"\""].concat());
                 }
-                (_, cell) if name.starts_with(flat::PREFIX) => push_member(&mut json, prefix, cell),
-                (_, cell) => push_member(&mut fields, prefix, cell),
+                (_, cell) => push_member(&mut json, prefix, cell),
             }
         }
-        fields.push(b'}');
         if value.is_some() && fields != b"{}" {
             return Err(format!("the row has both fields and a value in column {:?}", flat::VALUE));
         }
@@ -130,34 +146,6 @@ impl Columns {
         json.push(b'}');
         let json = Bytes::from(json);
         exported::row(line, &json, str::from_utf8(&json).map_err(|error| error.to_string())?)
-    }
-
-    /// Converts the cells of a Parquet export, in which null stands for an absent field, unless
-    /// [`flat::EXACT`] says otherwise. That column does not override a cell that has been changed.
-    pub fn restore_exact(&self, cells: &Cells, restored: &mut Cells) -> Result<(), String> {
-        let mut exact = Vec::new();
-        if let Some(at) = self.names.iter().position(|name| name == flat::EXACT)
-            && cells.get(at) != b"null"
-        {
-            for_each_member(cells.text(at)?, |name, json| exact.push((name, json)))
-                .map_err(|_| format!("column {:?} is not a JSON object", flat::EXACT))?;
-        }
-        restored.clear();
-        for (at, name) in self.names.iter().enumerate() {
-            let cell = cells.text(at)?;
-            let is_unchanged = |json: &str| match json.parse::<f64>() {
-                Ok(number) => cell.parse::<f64>() == Ok(number),
-                Err(_) => cell == json,
-            };
-            let json = match exact.iter().find(|(field, json)| field == name && is_unchanged(json)) {
-                Some((_, json)) => *json,
-                None if cell == "null" => "",
-                None => cell,
-            };
-            restored.json.extend_from_slice(json.as_bytes());
-            restored.end_cell();
-        }
-        Ok(())
     }
 }
 

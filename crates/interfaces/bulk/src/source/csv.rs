@@ -14,7 +14,7 @@ use super::{Format, NAME_ENCODING, Observations, Row, Source, clip, wrong_option
 use crate::complaints::BadLine;
 use crate::flat;
 use crate::options::{DecimalMark, ReadOptions};
-use records::Records;
+use records::{Cell, Records};
 use std::borrow::Cow;
 use std::io;
 use std::sync::Arc;
@@ -31,8 +31,10 @@ pub struct Csv {
     observed: Arc<Observations>,
     /// Whether the text was converted to UTF-8, which replaces invalid bytes with U+FFFD.
     is_transcoded: bool,
-    /// Whether the user has yet to say what a backslash means.
-    is_backslash_ambiguous: bool,
+    /// Whether the user has yet to say if the file is in PostgreSQL's text format.
+    could_be_postgres: bool,
+    /// Whether `--null` says what an empty value means.
+    is_null_named: bool,
     /// Whether the user has yet to say or be told what happens to spaces around values.
     reports_spaces: bool,
     /// The line of the latest row, if that is labelled like a row of sums.
@@ -66,9 +68,8 @@ impl Csv {
             cells: Cells::default(),
             observed: observed.clone(),
             is_transcoded: options.encoding.as_ref().is_some_and(|name| name != "UTF-8"),
-            is_backslash_ambiguous: dialect.delimiter == b'\t'
-                && !dialect.is_postgres
-                && options.format.is_none(),
+            could_be_postgres: dialect.delimiter == b'\t' && !dialect.is_postgres && options.format.is_none(),
+            is_null_named: options.null.is_some(),
             reports_spaces: options.spaces.is_none() && !dialect.is_postgres,
             totals_line: None,
             layout,
@@ -124,7 +125,9 @@ impl Csv {
                         flat::push_cell(out, number.flatten().as_deref().unwrap_or(text));
                     } else {
                         let pushed = self.types.push(out, at, text);
-                        is_literal &= pushed.map_err(|wanted| format!("column {name:?} is not {wanted}"))?;
+                        is_literal &= pushed.map_err(|wanted| {
+                            format!("{:?} in column {name:?} is not {wanted}", clip(text))
+                        })?;
                     }
                 }
             }
@@ -142,7 +145,7 @@ impl Csv {
     }
 
     /// Stops at a value that PostgreSQL could have written, and would then mean something else.
-    fn check_backslashes(&self) -> io::Result<()> {
+    fn check_not_postgres(&self) -> io::Result<()> {
         let record = &self.records.record;
         let is_escaped = |bytes: &[u8]| {
             let mut escapes = 0;
@@ -155,14 +158,31 @@ impl Csv {
             }
             0 < escapes
         };
-        let Some(cell) = record.cells().find(|cell| !cell.is_quoted && is_escaped(cell.bytes)) else {
-            return Ok(());
+        // psql writes no header by default. Under one, empty values and the quotes that a
+        // spreadsheet would write are taken at face value.
+        let has_header = self.layout.header_line != 0;
+        let is_usual = |bytes: &[u8]| {
+            let has = |set: &[u8]| bytes.iter().any(|byte| set.contains(byte));
+            let is_like_rows = has(b"\n") && has(b"\t");
+            bytes.is_empty() || has(b"\",;\t\r\n") && !is_like_rows
         };
+        let doubt = |cell: Cell<'_>| {
+            let text = || clip(&String::from_utf8_lossy(cell.bytes));
+            if cell.is_quoted {
+                let is_settled = self.layout.is_header_quoted || has_header && is_usual(cell.bytes);
+                (!is_settled).then(|| format!("the value {:?}, whose quotes could be part of it", text()))
+            } else if cell.bytes.is_empty() {
+                let is_settled = has_header || self.is_null_named;
+                (!is_settled).then(|| "an empty value, which could be null or the empty string".to_owned())
+            } else {
+                is_escaped(cell.bytes)
+                    .then(|| format!("the value {}, whose backslash could be an escape", text()))
+            }
+        };
+        let Some(doubt) = record.cells().find_map(doubt) else { return Ok(()) };
         Err(wrong_option(format!(
-            "line {} has the value {}, whose backslash could be an escape; add --format postgres if psql wrote \
-             the file, and otherwise --format tsv",
-            record.line,
-            clip(&String::from_utf8_lossy(cell.bytes))
+            "line {} has {doubt}; add --format postgres if psql wrote the file, and otherwise --format tsv",
+            record.line
         )))
     }
 }
@@ -176,8 +196,8 @@ impl Source for Csv {
             }
             return Ok(None);
         }
-        if self.is_backslash_ambiguous && self.format() != Format::Rows {
-            self.check_backslashes()?;
+        if self.could_be_postgres && self.format() != Format::Rows {
+            self.check_not_postgres()?;
         }
         let line = self.records.record.line;
         Ok(Some(self.row().map_err(|reason| BadLine { line, reason })))

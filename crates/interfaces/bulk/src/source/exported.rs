@@ -1,7 +1,7 @@
 //! Reads the lines of `skein export`, which have a row's key, value and TTL.
 
 use super::{Part, Row, check_sizes};
-use crate::json_text::{describe, without_white_space};
+use crate::json_text::{describe, for_each_member, without_white_space};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
@@ -95,7 +95,7 @@ struct Encoded<'a> {
 
 /// Parses `text`, which must be a part of `bytes`.
 pub fn row(line: u64, bytes: &Bytes, text: &str) -> Result<Row, String> {
-    let parsed: Exported<'_> = serde_json::from_str(text).map_err(|e| describe(&e))?;
+    let parsed: Exported<'_> = serde_json::from_str(text).map_err(|error| explain(text, &error))?;
     let decode = |name: &str, text: &str| {
         STANDARD.decode(text).map(Bytes::from).map_err(|e| format!("field {name:?} is not valid base64: {e}"))
     };
@@ -145,6 +145,14 @@ pub fn row(line: u64, bytes: &Bytes, text: &str) -> Result<Row, String> {
         (deadline, None) => deadline.map(Ttl::until),
     };
     Ok(Row { line, key, value, ttl: Some(ttl.map(|ttl| in_real_time(ttl, parsed.time))), part })
+}
+
+/// Says why a line is not an exported row.
+fn explain(line: &str, error: &serde_json::Error) -> String {
+    let mut has_wrong_key = false;
+    let visited =
+        for_each_member(line, |name, json| has_wrong_key |= name == "key" && !json.starts_with(['"', 'n']));
+    if visited.is_ok() && has_wrong_key { "\"key\" must be a string".to_owned() } else { describe(error) }
 }
 
 /// Restarts a TTL that was set in the future, which means that the clock of the exporting cell was

@@ -179,7 +179,11 @@ impl Source for Objects {
             Ok(text) => text,
             Err(error) => {
                 let line = line + memchr::memchr_iter(b'\n', &bytes[..error.valid_up_to()]).count() as u64;
-                let reason = format!("the line is not valid UTF-8; {NAME_ENCODING}");
+                let reason = match self.origin {
+                    // Such bytes are a binary value, which another encoding would corrupt.
+                    Origin::Skein => "the line is not valid UTF-8".to_owned(),
+                    _ => format!("the line is not valid UTF-8; {NAME_ENCODING}"),
+                };
                 return Ok(Some(Err(BadLine { line, reason })));
             }
         };

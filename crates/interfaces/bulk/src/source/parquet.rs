@@ -4,17 +4,21 @@
 //! definition levels (Melnik et al., "Dremel", VLDB 2010, section 4.3) directly as JSON, because
 //! the library's own records lose the precision of timestamps and allocate for every field.
 
+mod arrow;
 mod leaf;
+mod restore;
 
-use super::columns::{Cells, Columns};
+use super::columns::{Cells, Columns, is_export};
 use super::{Format, Observations, Row, Source, malformed};
 use crate::complaints::BadLine;
+use crate::flat;
 use crate::json_text;
 use crate::options::ReadOptions;
 use leaf::{Leaf, Meaning};
 use parquet::basic::{ConvertedType, LogicalType, Repetition};
 use parquet::file::reader::{FileReader as _, SerializedFileReader};
 use parquet::schema::types::Type;
+use restore::Restorer;
 use std::fs::File;
 use std::io;
 use std::ops::Range;
@@ -188,19 +192,32 @@ pub struct Parquet {
     /// The number of rows returned.
     line: u64,
     cells: Cells,
-    restored: Cells,
+    /// Present if `skein export` wrote the file.
+    restorer: Option<Restorer>,
 }
 
 impl Parquet {
     pub fn open(file: File, options: &ReadOptions, observed: &Arc<Observations>) -> io::Result<Parquet> {
         observed.is_compressed.store(true, Relaxed);
+        observed.is_parquet.store(true, Relaxed);
         let file_bytes = file.metadata()?.len();
         let file = SerializedFileReader::new(file)?;
         let (fields, mut meanings) = (file.metadata().file_metadata().schema().get_fields(), Vec::new());
         let nodes = fields.iter().map(|field| Node::new(field, Levels::default(), &mut meanings));
-        let nodes = nodes.collect::<io::Result<_>>()?;
-        let columns =
-            Columns::new(fields.iter().map(|field| field.name().to_owned()).collect(), options, observed)?;
+        let nodes: Vec<Node> = nodes.collect::<io::Result<_>>()?;
+        if let Some(metadata) = file.metadata().file_metadata().key_value_metadata() {
+            arrow::apply(metadata, &mut meanings)?;
+        }
+        let mut names = Vec::from_iter(fields.iter().map(|field| field.name().to_owned()));
+        let restorer = is_export(&names).then(|| Restorer::new(&mut names, &nodes, &mut meanings));
+        if restorer.is_some() && !names.iter().any(|name| name == flat::EXACT) {
+            observed.notice(format!(
+                "the export has lost its column {:?}, so null fields are left out and long numbers may be \
+                 rounded",
+                flat::EXACT
+            ));
+        }
+        let columns = Columns::new(names, options, observed)?;
         Ok(Parquet {
             file,
             file_bytes,
@@ -215,7 +232,7 @@ impl Parquet {
             batch_rows: 0,
             line: 0,
             cells: Cells::default(),
-            restored: Cells::default(),
+            restorer,
         })
     }
 
@@ -262,13 +279,12 @@ impl Source for Parquet {
             self.cells.end_cell();
             reason = reason.or_else(|| fault.map(|fault| format!("column {name:?} has {fault}")));
         }
-        let row = match reason {
-            Some(reason) => Err(reason),
-            None if self.format() == Format::Rows => self
-                .columns
-                .restore_exact(&self.cells, &mut self.restored)
-                .and_then(|()| self.columns.row(line, &self.restored)),
-            None => self.columns.row(line, &self.cells),
+        let row = match (reason, &mut self.restorer) {
+            (Some(reason), _) => Err(reason),
+            (None, Some(restorer)) => restorer
+                .restore(&self.columns.names, &self.cells)
+                .and_then(|cells| self.columns.row(line, cells)),
+            (None, None) => self.columns.row(line, &self.cells),
         };
         Ok(Some(row.map_err(|reason| BadLine { line, reason })))
     }

@@ -5,6 +5,7 @@ use skein_model::TxClock;
 use std::io::Cursor;
 
 mod formats;
+mod frames;
 mod round_trips;
 mod tables;
 
@@ -138,6 +139,7 @@ fn a_csv_row_becomes_an_object_of_strings() {
 #[test]
 fn a_csv_without_the_key_column_is_refused_with_the_columns_it_has() {
     assert_stops("a.csv", "--key id", "a;b\n1;2\n", &["no column \"id\"; its columns are a, b"]);
+    assert_stops("a.csv", "--key a,c", "a;b\n1;2\n", &["no column \"c\";"]);
 }
 
 #[test]
@@ -180,6 +182,14 @@ fn exported_lines_come_back_as_the_rows_they_were() {
     );
     assert!(matches!(next(), Err(BadLine { line: 5, reason }) if reason.contains("keyBase64")));
     assert!(matches!(next(), Err(BadLine { line: 6, reason }) if reason.contains("is not valid base64")));
+}
+
+#[test]
+fn generated_rows_are_rejected_with_a_fitting_reason() {
+    assert_eq!(
+        read("-", "--format rows", b"{\"key\":7,\"value\":1}\n{\"key\":\"a\",\"value\":[\"\xff\"]}"),
+        [Err((1, "\"key\" must be a string".to_owned())), Err((2, "the line is not valid UTF-8".to_owned()))]
+    );
 }
 
 #[test]

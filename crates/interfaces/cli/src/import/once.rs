@@ -228,7 +228,7 @@ pub async fn load<F: Future<Output = Result<bool, String>>>(
             lock.taken_over = false;
             continue;
         }
-        let summary = outcome?;
+        let (summary, unit) = outcome?;
         lock.put(None).await.map_err(|error| {
             CliError::new(Exit::Failed, format!("cannot record that {} was imported", load.file.display()))
                 .because_of(&error)
@@ -237,6 +237,6 @@ pub async fn load<F: Future<Output = Result<bool, String>>>(
                     writing them again",
                 )
         })?;
-        return Ok(Some(report(&summary, &load.table, began.elapsed())));
+        return Ok(Some(report(&summary, &load.table, unit, began.elapsed())));
     }
 }

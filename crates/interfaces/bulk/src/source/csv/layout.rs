@@ -3,9 +3,10 @@
 //! No statistics are needed, because the user has named a column: the header is a record that has
 //! the key's column, and the delimiter is the one that yields such a record.
 
-use super::records::{Cell, Dialect, Record, Records};
+use super::records::{Cell, Dialect, NAME_POSTGRES, Record, Records};
 use crate::options::{FileFormat, ReadOptions, Spaces};
 use crate::source::columns::{has_key, is_export};
+use crate::source::key::{self, KeyFields};
 use crate::source::{NAME_ENCODING, malformed, no_key, some, wrong_option};
 use std::io::{self, Read};
 
@@ -26,6 +27,8 @@ pub struct Layout {
     pub names: Vec<String>,
     /// Whether the header has spaces around any name.
     pub is_header_padded: bool,
+    /// Whether the header has quotes around any name.
+    pub is_header_quoted: bool,
     /// Whether to remove the spaces around unquoted values.
     pub trims: bool,
     /// The unquoted text that stands for null.
@@ -37,6 +40,7 @@ struct SampleRecord {
     line: u64,
     names: Vec<String>,
     has_stray_quote: bool,
+    is_quoted: bool,
     /// Whether a space follows every delimiter.
     is_spaced: bool,
     is_padded: bool,
@@ -51,6 +55,7 @@ impl SampleRecord {
             line: record.line,
             names: record.names(),
             has_stray_quote: record.has_stray_quote,
+            is_quoted: record.cells().any(|cell| cell.is_quoted),
             is_spaced: later.peek().is_some() && later.all(is_spaced),
             is_padded: record.is_padded || record.cells().any(|cell| cell.is_padded()),
         }
@@ -59,6 +64,16 @@ impl SampleRecord {
     /// The number of cells with content.
     fn filled(&self) -> usize {
         self.names.iter().filter(|name| !name.is_empty()).count()
+    }
+
+    /// The number of cells up to the last with content.
+    fn extent(&self) -> usize {
+        self.names.iter().rposition(|name| !name.is_empty()).map_or(0, |at| at + 1)
+    }
+
+    /// Whether the record has the key's columns in the letter case of `--key`.
+    fn has_exact_key(&self, options: &ReadOptions) -> bool {
+        KeyFields::new(options, &self.names).fields.iter().all(|field| self.names.contains(&field.name))
     }
 }
 
@@ -92,16 +107,45 @@ impl Reading {
         if !options.columns.is_empty() {
             return (first.names.len() == options.columns.len()).then_some(0);
         }
-        let count = if options.header_line.is_some() { 1 } else { self.records.len() };
-        let is_candidate =
-            |at: &usize| !self.records[*at].has_stray_quote && has_key(&self.records[*at].names, options);
-        // A title such as "Sorted by,id" is shorter than the record that follows it.
-        let is_whole = |at: &usize| {
-            self.records.get(at + 1).is_none_or(|next| next.filled() <= self.records[*at].filled())
-        };
-        let mut candidates = (0..count).filter(is_candidate);
-        candidates.clone().find(is_whole).or_else(|| candidates.next())
+        let mut candidates = self.candidates(options);
+        let first = candidates.next()?;
+        Some(candidates.fold(first, |header, later| match self.compare(header, later, options) {
+            Verdict::Later => later,
+            Verdict::Earlier | Verdict::Either => header,
+        }))
     }
+
+    /// The positions of the records that have the key's columns.
+    fn candidates(&self, options: &ReadOptions) -> impl Iterator<Item = usize> {
+        let is_settled = options.header_line.is_some() || !options.columns.is_empty();
+        let records = self.records.iter().enumerate().take(if is_settled { 1 } else { RECORDS_MAX });
+        records.filter(move |(_, it)| !it.has_stray_quote && has_key(&it.names, options)).map(|(at, _)| at)
+    }
+
+    /// Decides between two candidates. The earlier could be a title such as `Sorted by,id`, and the
+    /// later could be a row such as `7,ID`.
+    fn compare(&self, earlier_at: usize, later_at: usize, options: &ReadOptions) -> Verdict {
+        let (earlier, later) = (&self.records[earlier_at], &self.records[later_at]);
+        let is_wider = self.records[earlier_at..later_at].iter().all(|it| it.extent() < later.extent());
+        let is_like_row = later.names.iter().any(|name| name.starts_with(|c: char| c.is_ascii_digit()))
+            || earlier_at + 1 < later_at && earlier.has_exact_key(options) && !later.has_exact_key(options);
+        let is_like_title = earlier.names.len() < later.names.len() || earlier.filled() == 1;
+        if is_export(&earlier.names) || earlier.names == later.names || is_like_row && !is_wider {
+            Verdict::Earlier
+        } else if is_wider && is_like_title && !is_like_row {
+            Verdict::Later
+        } else {
+            Verdict::Either
+        }
+    }
+}
+
+/// Which of two records is the header.
+#[derive(PartialEq, Eq)]
+enum Verdict {
+    Earlier,
+    Later,
+    Either,
 }
 
 impl Layout {
@@ -125,6 +169,14 @@ impl Layout {
             )));
         }
         let (first, title) = (&reading.records[at], &reading.records[..at]);
+        let is_rival = |later: &usize| at < *later && reading.compare(at, *later, options) == Verdict::Either;
+        if let Some(rival) = reading.candidates(options).find(is_rival) {
+            return Err(wrong_option(format!(
+                "both line {0} and line {1} could be the header, because both name the key; add \
+                 --header-line {0} or --header-line {1}",
+                first.line, reading.records[rival].line
+            )));
+        }
         let is_like_row =
             |it: &&SampleRecord| 1 < widest && it.names.len() == widest && it.filled() == first.filled();
         if let Some(row) = title.iter().find(is_like_row) {
@@ -149,6 +201,7 @@ impl Layout {
             header_line: if has_header { first.line } else { 0 },
             has_title: !title.is_empty(),
             is_header_padded: has_header && first.is_padded,
+            is_header_quoted: has_header && first.is_quoted,
             trims: options.spaces.map_or(is_spaced && !reading.dialect.is_postgres, |it| it == Spaces::Trim),
             null: options.null.clone().unwrap_or_else(|| null.to_owned()),
             names,
@@ -164,8 +217,9 @@ impl Layout {
             } else if record.has_stray_quote {
                 return Err(malformed(format!(
                     "there is text after the closing quote of a field in the row on line {}; escape quotes \
-                     within a field by doubling them",
-                    record.line
+                     within a field by doubling them{}",
+                    record.line,
+                    self.dialect.quote_remedy()
                 )));
             }
             let is_end_mark = record.cells().map(|cell| cell.bytes).eq([&b"\\."[..]]);
@@ -205,15 +259,18 @@ fn no_header(sample: &[u8], readings: &[Reading], options: &ReadOptions) -> io::
             "the file is not UTF-8 text; if it is UTF-16, add --encoding utf-16le".to_owned(),
         );
     }
+    let postgres = if sample.contains(&b'\t') && sample.contains(&b'"') { NAME_POSTGRES } else { "" };
     let records = readings.iter().flat_map(|reading| reading.records.iter().take(5));
     let Some(widest) = records.min_by_key(|record| (std::cmp::Reverse(record.filled()), record.line)) else {
-        return malformed("the file has no header; it is empty, or a quote is not closed".to_owned());
+        return malformed(format!("the file has no header; it is empty, or a quote is not closed{postgres}"));
     };
     let (line, names) = (widest.line, &widest.names);
     if !options.columns.is_empty() {
         let (found, named) = (names.len(), options.columns.len());
+        let plural = if found == 1 { "" } else { "s" };
         return wrong_option(format!(
-            "line {line} has {found} columns, but --columns names {named}; check --columns and --delimiter"
+            "line {line} has {found} column{plural}, but --columns names {named}; check --columns and \
+             --delimiter{postgres}"
         ));
     } else if options.key.is_empty() {
         return no_key("column", names);
@@ -222,6 +279,8 @@ fn no_header(sample: &[u8], readings: &[Reading], options: &ReadOptions) -> io::
         true => NAME_ENCODING,
         false => "check --key and --delimiter or, if the file has no header, name its columns with --columns",
     };
-    let key = options.key.join(",");
+    let mut parts = KeyFields::new(options, names).fields.into_iter().map(|field| field.name);
+    let key =
+        parts.find(|name| key::position(names, name).is_none()).unwrap_or_else(|| options.key.join(","));
     wrong_option(format!("the header has no column {key:?}; its columns are {}; {remedy}", some(names)))
 }

@@ -4,7 +4,7 @@
 //! The parser accepts text after a closing quote, which could silently merge rows. Such a record is
 //! marked as faulty.
 
-use crate::source::{LINE_BYTES_MAX, malformed};
+use crate::source::{LINE_BYTES_MAX, UTF8_BOM, malformed};
 use csv_core::{ReadFieldResult, Reader, ReaderBuilder};
 use std::io::{self, Read};
 use std::ops::Range;
@@ -12,6 +12,8 @@ use std::ops::Range;
 /// Room for the largest value with all its quotes doubled, and for its key.
 const RECORD_BYTES_MAX: usize = LINE_BYTES_MAX + (1 << 20);
 const READ_BYTES_MIN: usize = 64 << 10;
+/// The remedy for a misplaced quote in a file with tabs.
+pub const NAME_POSTGRES: &str = "; if psql wrote the file, add --format postgres";
 
 /// How cells are separated.
 #[derive(Debug, Clone, Copy)]
@@ -19,6 +21,13 @@ pub struct Dialect {
     pub delimiter: u8,
     /// Whether this is PostgreSQL's text format, which has backslash escapes instead of quotes.
     pub is_postgres: bool,
+}
+
+impl Dialect {
+    /// What to add to an error about quotes.
+    pub fn quote_remedy(self) -> &'static str {
+        if self.delimiter == b'\t' { NAME_POSTGRES } else { "" }
+    }
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -96,6 +105,11 @@ impl<R: Read> Records<R> {
             let breaks =
                 self.window[self.at..].iter().take_while(|byte| matches!(byte, b'\r' | b'\n')).count();
             self.consume(breaks);
+            // Each of several concatenated files may have a byte order mark.
+            if !self.dialect.is_postgres && self.window[self.at..].starts_with(UTF8_BOM) {
+                self.consume(UTF8_BOM.len());
+                continue;
+            }
             self.record.line = self.line;
             if let Some(bytes) = self.parse() {
                 self.consume(bytes);
@@ -110,9 +124,9 @@ impl<R: Read> Records<R> {
             } else {
                 let limit =
                     if self.is_ended { String::new() } else { format!(" within {RECORD_BYTES_MAX} bytes") };
-                let line = self.line;
+                let (line, remedy) = (self.line, self.dialect.quote_remedy());
                 return Err(malformed(format!(
-                    "a field in the row on line {line} has no closing quote{limit}"
+                    "a field in the row on line {line} has no closing quote{limit}{remedy}"
                 )));
             }
         }

@@ -5,6 +5,7 @@
 
 use super::layout::Layout;
 use super::records::Records;
+use crate::flat;
 use crate::json_text::{self, is_number};
 use crate::options::{ColumnType, DecimalMark, ReadOptions};
 use crate::source::columns::is_export;
@@ -25,8 +26,10 @@ pub struct ColumnTypes {
 }
 
 /// What a column's values say about its type.
-#[derive(Default, Clone)]
+#[derive(Default)]
 struct Evidence {
+    /// Whether `--type` says that the column has numbers.
+    is_declared: bool,
     /// Whether some value is a number, or looks like one.
     has_number: bool,
     /// For each of [`MARKS`], whether some number cannot be read with that mark.
@@ -40,16 +43,17 @@ struct Evidence {
 impl Evidence {
     fn add(&mut self, line: u64, text: &str, is_text: bool, mark: Option<DecimalMark>) {
         let is_possible = |at: usize| !self.excludes[at] && mark.is_none_or(|mark| mark == MARKS[at]);
-        let [point, comma] = [0, 1].map(|at| is_possible(at).then(|| number(text, MARKS[at])).flatten());
+        let read = |mark| if self.is_declared { declared_number(text, mark) } else { number(text, mark) };
+        let [point, comma] = [0, 1].map(|at| is_possible(at).then(|| read(MARKS[at])).flatten());
         let is_number = point.is_some() || comma.is_some();
         self.has_number |= is_number;
         if is_number {
             self.excludes = [self.excludes[0] || point.is_none(), self.excludes[1] || comma.is_none()];
         }
         if self.text.is_none() && (is_text || !is_number) {
-            // Someone who asked for numbers expects an amount such as $5 to be one.
+            // Someone who asked for numbers expects an amount such as $5 or .5 to be one.
             let amount = text.trim_matches(|c: char| c.is_whitespace() || "$€£¥%".contains(c));
-            self.has_number |= MARKS.iter().any(|mark| number(amount, *mark).is_some());
+            self.has_number |= MARKS.iter().any(|mark| declared_number(amount, *mark).is_some());
             self.text = Some((
                 line,
                 if is_text {
@@ -134,7 +138,9 @@ impl ColumnTypes {
     }
 
     fn gather(&self, input: impl Read, layout: &Layout) -> io::Result<Vec<Evidence>> {
-        let mut evidence = vec![Evidence::default(); self.types.len()];
+        let mut evidence = Vec::from_iter(
+            self.types.iter().map(|it| Evidence { is_declared: it.is_some(), ..Evidence::default() }),
+        );
         let mut records = Records::new(input, layout.dialect);
         while layout.next_row(&mut records)? {
             let record = &records.record;
@@ -150,7 +156,7 @@ impl ColumnTypes {
                     continue;
                 }
                 let Some(bytes) = layout.content(cell).map(<[u8]>::trim_ascii) else { continue };
-                let could_be_number = matches!(bytes.first(), Some(b'-' | b'0'..=b'9'));
+                let could_be_number = matches!(bytes.first(), Some(b'-' | b'+' | b'.' | b',' | b'0'..=b'9'));
                 if bytes.is_empty() && !cell.is_quoted || !could_be_number && found.text.is_some() {
                     continue;
                 }
@@ -179,12 +185,13 @@ impl ColumnTypes {
             }
             _ if trimmed.is_empty() => "null".into(),
             ColumnType::Number => {
-                number(trimmed, self.marks[at].unwrap_or(DecimalMark::Point)).ok_or("a number")?
+                let mark = self.marks[at].unwrap_or(DecimalMark::Point);
+                declared_number(trimmed, mark).ok_or_else(|| wanted_number(trimmed))?
             }
             ColumnType::Boolean => match trimmed.to_ascii_lowercase().as_str() {
-                "true" | "t" | "yes" | "y" | "1" => "true".into(),
-                "false" | "f" | "no" | "n" | "0" => "false".into(),
-                _ => return Err("true or false"),
+                "t" | "yes" | "y" | "1" => "true".into(),
+                "f" | "no" | "n" | "0" => "false".into(),
+                word => flat::literal(word).filter(|json| *json != "null").ok_or("true or false")?.into(),
             },
             ColumnType::Json => {
                 Some(trimmed).filter(|it| json_text::is_valid(it)).ok_or("valid JSON")?.into()
@@ -200,6 +207,31 @@ impl ColumnTypes {
         out.extend_from_slice(json.as_bytes());
         Ok(json == text)
     }
+}
+
+/// Says why text is not a number, after "is not".
+fn wanted_number(text: &str) -> &'static str {
+    match text.trim_start_matches(['-', '+']).as_bytes() {
+        [b'0', b'0'..=b'9', ..] => "a number, because it has a leading zero",
+        _ if MARKS.iter().any(|mark| declared_number(text, *mark).is_some()) => {
+            "a number with the column's decimal mark; see --decimal"
+        }
+        _ => "a number",
+    }
+}
+
+/// Like [`number`], but also accepts what could otherwise be a code or a phone number: a plus sign,
+/// spaces between thousands, and a fraction without a whole part.
+fn declared_number(text: &str, mark: DecimalMark) -> Option<Cow<'_, str>> {
+    number(text, mark).or_else(|| {
+        let (sign, unsigned) = match text.strip_prefix('+') {
+            Some(rest) if !rest.starts_with('-') => ("", rest),
+            _ => text.split_at(usize::from(text.starts_with('-'))),
+        };
+        let zero = if unsigned.starts_with(['.', ',']) { "0" } else { "" };
+        let strict = format!("{sign}{zero}{}", unsigned.replace(' ', "\u{a0}"));
+        number(&strict, mark).map(|json| Cow::Owned(json.into_owned()))
+    })
 }
 
 /// Converts a number to JSON, without its thousands separators. `None` for other text, including

@@ -5,7 +5,7 @@ use crate::source::malformed;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use num_bigint::BigInt;
-use parquet::basic::{ConvertedType, LogicalType, TimeUnit};
+use parquet::basic::{ConvertedType, LogicalType, TimeUnit, Type as PhysicalType};
 use parquet::column::reader::{ColumnReader, ColumnReaderImpl};
 use parquet::data_type::{ByteArray, DataType, FixedLenByteArray, Int96};
 use parquet::errors::ParquetError;
@@ -28,7 +28,9 @@ pub enum Meaning {
     Json,
     Uuid,
     Float16,
+    Double,
     Decimal { scale: usize },
+    Duration { scale: usize },
     Date,
     Time { unit_nanos: i128 },
     Timestamp { unit_nanos: i128, is_utc: bool },
@@ -64,6 +66,7 @@ impl Meaning {
             (_, ConvertedType::TIMESTAMP_MICROS) => Meaning::Timestamp { unit_nanos: 1000, is_utc: true },
             (_, ConvertedType::UINT_32 | ConvertedType::UINT_64) => Meaning::Unsigned,
             (_, ConvertedType::INTERVAL) => return None,
+            _ if field.get_physical_type() == PhysicalType::DOUBLE => Meaning::Double,
             _ => Meaning::Plain,
         })
     }
@@ -96,6 +99,13 @@ impl Physical for i64 {
         match meaning {
             Meaning::Unsigned => json_text::push(out, &self.cast_unsigned()),
             Meaning::Decimal { scale } => push_decimal(out, itoa::Buffer::new().format(*self), scale),
+            // Seconds, as the client libraries write them.
+            Meaning::Duration { scale } => {
+                push_decimal(out, itoa::Buffer::new().format(wide * 10), scale + 1);
+                while matches!(out[..], [.., b'0'..=b'9', b'0']) {
+                    out.pop();
+                }
+            }
             Meaning::Date => {
                 json_text::push(out, &format_args!("{}", date_time(wide * NANOS_PER_DAY)?.date()))
             }

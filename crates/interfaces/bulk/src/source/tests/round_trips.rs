@@ -6,7 +6,7 @@ use crate::json_text::for_each_member;
 use proptest::prelude::*;
 use proptest::test_runner::{Config, RngAlgorithm, TestRng, TestRunner};
 
-fn convert(lines: &str, format: ExportFormat) -> Vec<u8> {
+pub fn convert(lines: &str, format: ExportFormat) -> Vec<u8> {
     let mut table = Vec::new();
     write_table(&Peekable::new(Cursor::new(lines.to_owned())).spool().unwrap(), format, &mut table).unwrap();
     table
@@ -26,13 +26,13 @@ fn rows(bytes: &[u8]) -> Vec<Row> {
     std::iter::from_fn(|| source.next().unwrap()).map(|row| normalise(row.unwrap())).collect()
 }
 
-fn assert_survives(lines: &str) {
+pub fn assert_survives(lines: &str) {
     for format in [ExportFormat::Csv, ExportFormat::Parquet] {
         assert_eq!(rows(&convert(lines, format)), rows(lines.as_bytes()), "{format:?}: {lines}");
     }
 }
 
-fn line(key: &str, value: &str) -> String {
+pub fn line(key: &str, value: &str) -> String {
     format!("{{\"key\":{},\"time\":1700000000000000,\"value\":{value}}}\n", serde_json::json!(key))
 }
 

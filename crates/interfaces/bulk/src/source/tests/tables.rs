@@ -127,7 +127,7 @@ fn declared_types_are_enforced() {
         rows[0],
         ok("1", r#"{"id":"1","n":5,"b":true,"t":"2026-01-31T11:00:00.500000Z","j":{"a": 1}}"#)
     );
-    assert_eq!(rows[1], Err((3, "column \"n\" is not a number".to_owned())));
+    assert_eq!(rows[1], Err((3, "\"x\" in column \"n\" is not a number".to_owned())));
     assert!(matches!(&rows[2], Err((4, why)) if why.contains("with an offset")), "{rows:?}");
 }
 
@@ -161,6 +161,7 @@ fn other_encodings_need_a_mark_or_a_name() {
     let expected = [ok("1", r#"{"id":"1","a":"på"}"#)];
     let utf16 = Vec::from_iter("\u{feff}id\ta\r\n1\tpå\r\n".encode_utf16().flat_map(u16::to_le_bytes));
     assert_eq!(read("a.txt", "--key id", &utf16), expected);
+    assert_stops("a.csv", "--key id --encoding latin1", "\u{feff}id,a\n1,på\n", &["byte order mark"]);
     assert_stops("a.txt", "--key id", &utf16[2..], &["--encoding utf-16le"]);
     let latin = b"id;a\n1;p\xe5\n";
     assert!(matches!(&read("a.csv", "--key id", latin)[..], [Err((2, why))] if why.contains("--encoding")));
@@ -179,5 +180,65 @@ fn only_a_table_that_needs_no_interpretation_is_literal() {
     assert!(is_literal("\u{feff}id,a,n\r\nk,\"x, y\",1.5\r\n"));
     for text in ["id,a\nk,\n", "id, a\nk,x\n", "id,a\nk, \"x\"\n", "id,a\nk,1\nl,01\n", "id,a\nk,x\nid,a\n"] {
         assert!(!is_literal(text), "{text:?}");
+    }
+}
+
+#[test]
+fn a_row_or_a_title_that_names_the_key_is_not_taken_for_the_header() {
+    assert_eq!(
+        values("-", "--key id", ",id,state\n0,7,ID\n1,8,WA\n"),
+        [r#"{"":"0","id":"7","state":"ID"}"#, r#"{"":"1","id":"8","state":"WA"}"#]
+    );
+    assert_eq!(values("-", "--key id", "id,state\na,WA\nb,ID\n").len(), 2);
+    assert_eq!(values("-", "--key id", "Sorted by,id\nid,a,b\n1,x,y\n"), [r#"{"id":"1","a":"x","b":"y"}"#]);
+    for text in ["Report,id\nid,name\n1,a", "Report,id\nID,name\n1,a", "id,name,\n7,ID,x\n"] {
+        assert_stops("-", "--key id", text, &["--header-line 1 or --header-line 2"]);
+    }
+    assert_eq!(values("-", "--key id --header-line 2", "Report,id\nid,a\n1,x"), [r#"{"id":"1","a":"x"}"#]);
+}
+
+#[test]
+fn text_that_psql_could_have_written_needs_a_format() {
+    let flags = "--key id --columns id,a";
+    for text in ["7\t\"quoted\"\n", "8\t\n", "7\t\"a\n8\tb\"\n"] {
+        assert_stops("-", flags, text, &["--format postgres", "--format tsv"]);
+    }
+    for text in ["1\t\"Big\" Joe\n", "1\t\"Big\n", "1\ta\n2\t\"Big\n"] {
+        assert_stops("-", flags, text, &["--format postgres"]);
+    }
+    for text in ["id\ta\n7\t\"quoted\"\n", "id\ta\n7\t\"a\n8\tb\"\n"] {
+        assert_stops("-", "--key id", text, &["--format postgres", "--format tsv"]);
+    }
+    assert_eq!(
+        values("-", &format!("{flags} --format postgres"), "7\t\"q\"\n8\t\n"),
+        [r#"{"id":"7","a":"\"q\""}"#, r#"{"id":"8","a":""}"#]
+    );
+    for text in ["id\ta\n7\t\"a, b\"\n8\t\n", "\"id\"\t\"a\"\n7\t\"a\"\n8\t\n"] {
+        assert_eq!(values("-", "--key id", text).len(), 2);
+    }
+}
+
+#[test]
+fn the_header_of_a_concatenated_file_is_not_a_row() {
+    for header in ["\u{feff}id;a\r\n", "\u{feff}\"id\";\"a\"\r\n"] {
+        let rows = read("-", "--key id", format!("{header}1;x\r\n{header}2;y\r\n"));
+        assert_eq!(rows[1], Err((3, "the line repeats the header".to_owned())));
+        assert_eq!(rows[2], ok("2", r#"{"id":"2","a":"y"}"#));
+    }
+}
+
+#[test]
+fn a_declared_type_accepts_more_forms_than_are_detected() {
+    for (text, json) in [(".5", "0.5"), ("-,5", "-0.5"), ("+3", "3"), ("1 234,5", "1234.5")] {
+        let table = format!("id;a;b\nk;{text};WAHR\n");
+        let value = format!(r#"{{"id":"k","a":{json},"b":true}}"#);
+        assert_eq!(values("-", "--key id --type a=number --type b=boolean", &table), [value]);
+        let (_, notices) = import("-", "--key id --numbers", &table).unwrap();
+        assert!(notices.contains("column \"a\" is stored as text"), "{notices}");
+    }
+    for (text, reason) in [("01067", "leading zero"), ("\"0,5\"", "--decimal"), ("+-3", "\"+-3\" in column")]
+    {
+        let rows = read("-", "--key id --type a=number", format!("id,a\nk,{text}\n"));
+        assert!(matches!(&rows[..], [Err((2, why))] if why.contains(reason)), "{rows:?}");
     }
 }

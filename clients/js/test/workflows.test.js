@@ -63,6 +63,7 @@ test("concurrent workflows", async (t) => {
     assert.equal(await call("prompt"), "paid");
     for (const path of ["down", "hang"]) assert.equal(await call("deadline", path), "timed out");
     assert.deepEqual((await table.scan().toArray()).map((it) => it.key), ["prompt"]);
+    assert.match(JSON.stringify(await peer.command("app", "log", "app")), /may have taken effect/);
   });
 
   await t.test("each step keeps its attempts and its idempotency key", async () => {

@@ -416,8 +416,8 @@ impl Apps {
                 let left = between(self.timer_now(), *deadline);
                 let response = if left.is_zero() { None } else { timeout(left, send()).await.ok() };
                 *is_overdue = response.is_none();
-                response
-                    .ok_or_else(|| failed("a sleep that races against the step ended before its request"))?
+                let why = "it timed out while waiting for a response, and its request may have taken effect";
+                response.ok_or_else(|| failed(why))?
             }
             _ => send().await,
         };

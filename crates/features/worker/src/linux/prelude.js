@@ -15,6 +15,7 @@ let run // the running workflow
 let ahead = {} // responses that came with the call and are still valid
 const uncaught = new Map() // rejected promises without a handler, with their reasons and steps
 const bugs = new WeakSet() // errors for invalid requests and values
+const doublesRead = new Set() // the long doubles that this call has received
 let exact // the lossless JSON of the JavaScript client
 let races // the exports of `races.js`, if the app has workflows
 
@@ -25,11 +26,25 @@ function encodeBytes(part) {
   return part instanceof Uint8Array ? `"${part.toBase64()}"` : undefined
 }
 
-/** Also rejects an integer that has probably been rounded, for example by `JSON.parse`. */
+/** Whether a value is a double that may be a rounded 64-bit integer. */
+function isLongDouble(value) {
+  return Number.isInteger(value) && !Number.isSafeInteger(value) && Math.abs(value) < 1e21
+}
+
+/** Also rejects an integer that the handler has probably rounded, for example with `JSON.parse`. */
 function encodeInRow(part) {
-  const isLong = Number.isInteger(part) && !Number.isSafeInteger(part) && Math.abs(part) < 1e21
-  if (!isLong || BigInt(part) === BigInt(String(part))) return encodeBytes(part)
-  throw new RangeError(`${part} exceeds 53 bits and may have been rounded; use a bigint`)
+  if (!isLongDouble(part) || doublesRead.has(part)) return encodeBytes(part)
+  const isRound = Number(part.toPrecision(15)) === part && BigInt(part) === BigInt(String(part))
+  if (isRound) return undefined
+  throw new RangeError(
+    `${part} exceeds 53 bits and may have been rounded; use a bigint for an integer, ` +
+      "or new ExactNumber(value.toExponential()) for a double",
+  )
+}
+
+/** A list of rows may have gaps, because `db.get` returns undefined for a missing row. */
+function encodeInResult(part) {
+  return part === undefined ? "null" : encodeBytes(part)
 }
 
 /** Other servers get a Date in its standard form. */
@@ -48,7 +63,14 @@ function json(value, encodeSpecial = encodeBytes) {
 
 /** A message from the host, which is still text if it has a long number. */
 function parsed(message) {
-  return typeof message === "string" ? exact.parse(message) : message
+  if (typeof message !== "string") return message
+  const parts = [exact.parse(message)]
+  for (const part of parts) {
+    if (isLongDouble(part)) doublesRead.add(part)
+    if (typeof part !== "object" || part === null) continue
+    for (const member of Object.values(part)) parts.push(member)
+  }
+  return parts[0]
 }
 
 /** Encodes a value as JSON fields. */
@@ -61,6 +83,11 @@ function pack(value, contentType, encodeSpecial) {
     base64 = native.encodeText(typeof value === "string" ? unicode("a text", value) : json(value, encodeSpecial))
   } else return `"value":${json(value, encodeSpecial)}`
   return `"base64":"${base64}"${optional("contentType", contentType)}`
+}
+
+/** Encodes a reply, or the result of a step. */
+function packResult(value, contentType) {
+  return pack(value, contentType, value === undefined ? encodeBytes : encodeInResult)
 }
 
 function unicode(what, text) {
@@ -149,7 +176,8 @@ function show(value) {
 }
 
 function log(...values) {
-  native.log(values.map(show).join(" "))
+  // After the conclusion, code runs only to show whether it has an effect.
+  if (run?.conclusion === undefined) native.log(values.map(show).join(" "))
 }
 
 // ---- Host requests
@@ -312,6 +340,10 @@ class Db {
     checkOptions(options, "key", "contentType", "in", "at")
     const at = options?.at instanceof Date ? options.at.getTime() * 1000 : options?.at
     if (at != null && !Number.isInteger(at)) throw new TypeError("at must be a Date, or microseconds since 1970")
+    // As microseconds, these would be the first months of 1970.
+    if (typeof options?.at === "number" && at >= 1e12 && at < 1e13) {
+      throw new RangeError(`at is in microseconds, but ${at} looks like milliseconds; pass a Date`)
+    }
     const when = optional("in", options?.in) + optional("at", at)
     native.add(EMIT, `{${addressed(name, data, options)}${when}}`)
   }
@@ -319,7 +351,7 @@ class Db {
   reply(data, options) {
     check(this)
     checkOptions(options, "contentType")
-    native.add(REPLIES, `{${pack(data, options?.contentType)}}`)
+    native.add(REPLIES, `{${packResult(data, options?.contentType)}}`)
   }
 
   log(...values) {
@@ -356,7 +388,7 @@ function transact(call, step, f) {
 /** Encodes a handler's result as the fields of the final report. */
 function conclude(result) {
   if (result === undefined) return ""
-  if (!(result instanceof Uint8Array)) return `"reply":${json(result)}`
+  if (!(result instanceof Uint8Array)) return `"reply":${json(result, encodeInResult)}`
   native.add(REPLIES, `{${pack(result)}}`)
   return ""
 }
@@ -413,6 +445,7 @@ function enqueue(flow, { kind, question, duration, prepare, settle }) {
   run.scheduler.add({
     kind,
     promise,
+    locate,
     duration,
     ask(wait) {
       try {
@@ -558,7 +591,7 @@ class Flow {
 
   finish(reply, options) {
     checkOptions(options, "contentType")
-    const item = reply === undefined ? undefined : `{${pack(reply, options?.contentType)}}`
+    const item = reply === undefined ? undefined : `{${packResult(reply, options?.contentType)}}`
     return enqueue(this, {
       kind: "finish",
       question: '"finish":true',
@@ -731,14 +764,19 @@ export function advance() {
     if (!step.state.ended) throw new TypeError("a step awaits a promise that can never settle")
     if (step.state.failed) throw step.state.value
     throwUncaught(step)
-    const result = step.state.value === undefined ? "{}" : `{${pack(step.state.value)}}`
+    const result = step.state.value === undefined ? "{}" : `{${packResult(step.state.value)}}`
     succeeded(sendBetweenSteps(`"done":${result}`))
     run.step = undefined
-    step.resolve(unpack(exact.parse(result)))
-  } else if (run.scheduler.advance(state.ended)) return
-  else if (uncaught.size > 0) throwUncaught()
-  else if (state.ended) return conclude(state.value)
-  else throw new TypeError("the workflow awaits a promise that can never settle")
+    step.resolve(unpack(result.includes("e+") ? parsed(result) : exact.parse(result)))
+    return
+  }
+  if (run.conclusion === undefined) {
+    if (run.scheduler.advance(state.ended)) return
+    throwUncaught()
+    if (!state.ended) throw new TypeError("the workflow awaits a promise that can never settle")
+    run.conclusion = conclude(state.value)
+  }
+  if (!run.scheduler.checkLeftovers()) return run.conclusion
 }
 
 /** Tracks unhandled rejections, so that a forgotten `await` cannot hide a failure. */
@@ -765,4 +803,5 @@ export function isBug(error) {
 export function close() {
   if (run) races.track(false)
   run = openDb = undefined
+  doublesRead.clear()
 }

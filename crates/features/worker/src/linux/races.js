@@ -6,6 +6,9 @@
 // - the engine's promise hook reports the promise of each async function that is called, and each
 //   promise that is resolved with another;
 // - `await` reads the `constructor` of its operand, which suspends the innermost async function.
+//
+// A race that is built in another way, for example with a flag, is not found. The scheduler rejects
+// a workflow that returns while the loser of such a race is pending.
 
 /**
  * `isPending` returns undefined for a value that is not a promise.
@@ -14,14 +17,17 @@
 const { isPending } = /** @type {any} */ (import.meta).prelude.native
 const NativePromise = Promise
 const { then, finally: andFinally } = Promise.prototype
+const { resolve: resolved, withResolvers } = Promise
 const CREATED = 0, ADOPTING = 1 // the events of `observe`
 
 /**
  * @typedef {object} Node
  * @property {object} promise
  * @property {"task" | "derived" | "race" | "all" | "executor"} kind A task is an operation or an
- *   async function, and is wanted for its effects. An executor is a `new Promise`.
+ *   async function, and is wanted for its effects. An executor is a promise that the workflow
+ *   settles itself, from `new Promise` or `Promise.withResolvers`.
  * @property {Node[]} waiters
+ * @property {boolean} [isCatch] Whether the promise only handles a rejection.
  * @property {Node} [creator] The async function that wants this promise if nothing waits for it.
  * @property {number} [lostIn] The revision in which the promise was found to be lost.
  */
@@ -29,6 +35,8 @@ const CREATED = 0, ADOPTING = 1 // the events of `observe`
 let isTracking = false
 /** @type {WeakMap<object, Node>} */
 let nodes = new WeakMap()
+/** The executor that each `resolve` or `reject` function settles. @type {WeakMap<object, Node>} */
+let settlers = new WeakMap()
 /** The async functions and executors on the call stack, innermost last. @type {Node[]} */
 let running = []
 /** The promise that is being resolved with another. @type {object | undefined} */
@@ -128,9 +136,9 @@ define(Promise.prototype, "then", function (onValue, onError) {
   const derived = unobserved(() => then.call(this, onValue, onError))
   if (!isTracking) return derived
   returned(this)
-  link(this, nodeOf(derived))
-  const caller = innermost()
-  if (adopter) link(derived, nodeOf(adopter))
+  link(this, Object.assign(nodeOf(derived), { isCatch: typeof onValue !== "function" }))
+  const caller = innermost(), settled = adopter ? nodeOf(adopter) : settlers.get(onValue)
+  if (settled) link(derived, settled)
   else if (caller?.kind === "executor") link(derived, caller)
   return derived
 })
@@ -145,12 +153,17 @@ define(Promise.prototype, "finally", function (callback) {
  */
 const unwrapped = type => (type === ObservedPromise ? NativePromise : type)
 
-for (const name of ["resolve", "withResolvers"]) {
-  const method = Reflect.get(Promise, name)
-  define(Promise, name, function (value) {
-    return unobserved(() => method.call(unwrapped(this), value))
-  })
-}
+define(Promise, "resolve", function (value) {
+  return unobserved(() => resolved.call(unwrapped(this), value))
+})
+
+define(Promise, "withResolvers", function () {
+  const resolvers = unobserved(() => withResolvers.call(unwrapped(this)))
+  if (!isTracking) return resolvers
+  const race = nodeOf(resolvers.promise, "executor")
+  settlers.set(resolvers.resolve, race).set(resolvers.reject, race)
+  return resolvers
+})
 
 for (const name of ["race", "any", "all", "allSettled"]) {
   const method = Reflect.get(Promise, name), kind = name.startsWith("all") ? "all" : "race"
@@ -169,12 +182,35 @@ for (const name of ["race", "any", "all", "allSettled"]) {
   })
 }
 
+/**
+ * Runs an executor. If it is an async function, it takes part in the race for its own promise.
+ * @param {Function} executor @param {((value: unknown) => void)[]} resolvers
+ */
+function execute(executor, resolvers) {
+  const race = /** @type {Node} */ (innermost())
+  /** @type {Node | undefined} */
+  let body
+  let isDecided = false
+  const observed = resolvers.map(settle => (/** @type {unknown} */ value) => {
+    // The winner continues.
+    if (!isDecided && body && innermost() === body) body.waiters = []
+    isDecided = true
+    settle(value)
+  })
+  for (const settle of observed) settlers.set(settle, race)
+  const result = executor(...observed)
+  if (isDecided || !isPending(result)) return
+  body = nodeOf(result)
+  link(result, race)
+}
+
 // `new Promise` is a race between the promises whose `then` its executor calls.
 const ObservedPromise = new Proxy(NativePromise, {
-  construct(target, values, type) {
-    const construct = () => Reflect.construct(target, values, unwrapped(type))
-    if (!isTracking || !nextKind) return construct()
-    const promise = unobserved(construct, "executor")
+  construct(target, [executor], type) {
+    const construct = (/** @type {unknown} */ f) => Reflect.construct(target, [f], unwrapped(type))
+    if (!isTracking || !nextKind || typeof executor !== "function") return construct(executor)
+    const observed = (/** @type {any[]} */ ...resolvers) => execute(executor, resolvers)
+    const promise = unobserved(() => construct(observed), "executor")
     returned(promise)
     if (!isPending(promise)) nodeOf(promise).kind = "derived"
     return promise
@@ -186,6 +222,7 @@ globalThis.Promise = ObservedPromise
 export function track(isOn) {
   isTracking = isOn
   nodes = new WeakMap()
+  settlers = new WeakMap()
   running = []
 }
 
@@ -202,22 +239,26 @@ export function suspend() {
 
 /** Creates the promise of an operation, with the functions that settle it. */
 export function operation() {
-  const resolvers = NativePromise.withResolvers()
+  const resolvers = unobserved(() => withResolvers.call(NativePromise))
   nodeOf(resolvers.promise, "task")
   return resolvers
 }
 
-/** Whether any code will continue when a promise settles. @param {object} promise */
+/**
+ * Whether any code will continue when a promise is fulfilled.
+ * @param {object} promise @returns {boolean}
+ */
 export function hasWaiters(promise) {
-  return nodeOf(promise).waiters.length > 0
+  return nodeOf(promise).waiters.some(it => !it.isCatch || hasWaiters(it.promise))
 }
 
 /**
  * Follows the waiters of an operation, and returns the races that it takes part in, each with the
  * argument that leads there. `isWanted` tells whether any path avoids all decided races.
  * @param {object} promise @param {boolean} isThroughAll
+ * @param {boolean} hasReturned Whether a rejected `Promise.all` counts as a decided race.
  */
-function trace(promise, isThroughAll) {
+function trace(promise, isThroughAll, hasReturned = false) {
   /** @type {Map<Node, Node>} */
   const races = new Map()
   const visited = new Set([nodeOf(promise)]), reached = []
@@ -227,8 +268,9 @@ function trace(promise, isThroughAll) {
     const chain = new Set([node])
     for (const member of chain) {
       for (const waiter of member.waiters) {
-        const isRace = waiter.kind === "race" || waiter.kind === "executor"
         const isOpen = isPending(waiter.promise)
+        const isRace = waiter.kind === "race" || waiter.kind === "executor" ||
+          (waiter.kind === "all" && hasReturned && !isOpen)
         if (isRace) races.set(waiter, member)
         if (waiter.kind === "derived") chain.add(waiter)
         else if (isOpen || isRace) {
@@ -247,11 +289,11 @@ function trace(promise, isThroughAll) {
 
 /**
  * Whether only decided races wait for an operation. Awaiting it again revives it.
- * @param {object} promise
+ * @param {object} promise @param {boolean} hasReturned Whether the workflow has returned.
  */
-export function isLost(promise) {
+export function isLost(promise, hasReturned) {
   if (nodeOf(promise).lostIn === revision) return true
-  const { races, reached, isWanted } = trace(promise, true)
+  const { races, reached, isWanted } = trace(promise, true, hasReturned)
   if (isWanted || races.size === 0) return false
   for (const node of reached) node.lostIn = revision
   return true

@@ -7,6 +7,8 @@ const { deadlineOf, hasWaiters, isLost } = /** @type {any} */ (import.meta).prel
 
 /** The maximum number of calls that a workflow waits for at once. */
 const CALLS_MAX = 16
+/** The maximum number of sleeps that are skipped after a workflow has returned. */
+const SKIPS_MAX = 1000
 
 /**
  * @typedef {object} Operation
@@ -14,6 +16,7 @@ const CALLS_MAX = 16
  * @property {Promise<unknown>} promise
  * @property {(wait?: string) => any} ask Sends the request, with the fields of `wait` if given.
  * @property {(response: object) => void} settle
+ * @property {(error: Error) => Error} locate Gives an error the stack of the operation's creation.
  * @property {string} [duration] The duration of a sleep.
  * @property {number} [deadline] When a rival of the step was due during its last attempt.
  * @property {number} [position] The host's number for a call or step that has started.
@@ -33,7 +36,10 @@ export class Scheduler {
   #calls = []
   #clock = 0
   #isConcurrent = false
+  /** Whether operations have overlapped in a history from before cell version 0.10. */
+  #wasSequential = false
   #hasReturned = false
+  #skips = 0
 
   /**
    * `send` sends the fields of a request to the host, and returns its response.
@@ -73,9 +79,33 @@ export class Scheduler {
     return true
   }
 
+  /**
+   * Checks the operations that `advance` has left after the workflow's return. Code that waits for
+   * one of them may be the loser of a race that was not found, so it must not take effect. It may
+   * also lack an `await`, so it must not be dropped silently. To find out whether a sleep leads to
+   * an effect, this ends the sleep early, and returns true to be called again.
+   */
+  checkLeftovers() {
+    const leftovers = [...this.#queue, ...this.#calls, ...this.#timers, ...this.#newSleeps]
+      .filter(it => !isLost(it.promise, true) && (it.kind !== "sleep" || hasWaiters(it.promise)))
+    if (leftovers.length === 0) return false
+    const next = leftovers.find(it => it.kind !== "sleep") ?? leftovers[0]
+    if (next.kind !== "sleep" || ++this.#skips > SKIPS_MAX) {
+      throw next.locate(new TypeError(
+        `the workflow returned without awaiting the code that needs this ${next.kind}, so that ` +
+          "code was stopped. Await it, or pass it to Promise.race if it may lose",
+      ))
+    }
+    remove(this.#newSleeps.includes(next) ? this.#newSleeps : this.#timers, next).settle({})
+    return true
+  }
+
   /** @param {Operation} operation */
-  #isWanted = ({ kind, promise }) =>
-    !isLost(promise) && !(this.#hasReturned && kind === "sleep" && !hasWaiters(promise))
+  #isWanted = ({ kind, promise }) => {
+    if (isLost(promise, this.#hasReturned)) return false
+    if (!this.#hasReturned) return true
+    return hasWaiters(promise) ? this.#wasSequential : kind !== "sleep"
+  }
 
   /** @param {Operation} operation */
   #runAlone(operation) {
@@ -85,7 +115,10 @@ export class Scheduler {
 
   /** Returns false if the history was recorded with one operation at a time. */
   #beginConcurrency() {
-    if (!this.#startTimers(this.#queue.filter(it => it.kind === "sleep"))) return false
+    if (!this.#startTimers(this.#queue.filter(it => it.kind === "sleep"))) {
+      this.#wasSequential = true
+      return false
+    }
     this.#queue = this.#queue.filter(it => it.kind !== "sleep")
     return (this.#isConcurrent = true)
   }

@@ -4,8 +4,9 @@ use serde_json::{Value, json};
 
 use crate::{assert_error, workflow};
 
-/// Runs a workflow, and returns its steps with their times in seconds, followed by its reply. A
-/// step whose name starts with `flaky` fails until second 10, and is retried every 4 seconds.
+/// Runs a workflow, and returns its steps with their times in seconds, followed by its reply, or
+/// by `rejected` if it has left work behind. A step whose name starts with `flaky` fails until
+/// second 10, and is retried every 4 seconds.
 fn trace(body: &str) -> String {
     let helpers = "const step = name => flow.step(name, () => name)
         const after = (seconds, value) => flow.sleep(`${seconds}s`).then(() => value)";
@@ -28,8 +29,14 @@ fn trace(body: &str) -> String {
         } else if report["sleep"].is_string() {
             now += seconds(&report["sleep"]);
             json!({})
+        } else if report["error"].is_string() {
+            assert_error(&report, "returned without awaiting");
+            assert_error(&report, "shop.js:");
+            assert_eq!(report["bug"], true);
+            events.push(format!("rejected@{now}"));
+            return events.join(" ");
         } else {
-            assert!(report["error"].is_null(), "{body}: {report}");
+            assert!(report["log"].is_null(), "{body}: {report}");
             events.push(format!("{}@{now}", report["reply"].to_string().replace('"', "")));
             return events.join(" ");
         };
@@ -47,7 +54,6 @@ fn timers_and_retries_overlap() {
             "return Promise.all([step('flaky'), after(5).then(() => step('b'))])",
             "flaky@0 flaky@4 b@5 flaky@8 flaky@12 [flaky,b]@12",
         ),
-        ("flow.sleep('9s'); after(1).then(() => step('a')); return 0", "a@1 0@1"),
     ] {
         assert_eq!(trace(body), expected, "{body}");
     }
@@ -86,7 +92,14 @@ fn a_race_stops_nothing_that_other_code_waits_for() {
     let slow = "const slow = async name => { await after(3); return step(name) }";
     for (body, expected) in [
         ("return Promise.all([slow('a'), Promise.race([slow('b'), after(1, 'late')])])", "a@3 [a,late]@3"),
-        ("const a = slow('a'); slow('b'); return Promise.race([a, after(1, 'late')])", "b@3 late@3"),
+        (
+            "const a = slow('a'); slow('b'); await Promise.race([a, after(1)]); return after(4, 'end')",
+            "b@3 end@5",
+        ),
+        (
+            "await new Promise(async end => { end(await slow('a')); await slow('b') }); return after(4, 0)",
+            "a@3 b@6 0@7",
+        ),
         (
             "const a = slow('a'); await Promise.race([a, after(1)]); await step('warn'); return await a",
             "warn@1 a@3 a@3",
@@ -105,6 +118,56 @@ fn a_race_stops_nothing_that_other_code_waits_for() {
     ] {
         assert_eq!(trace(&format!("{slow}; {body}")), expected, "{body}");
     }
+}
+
+#[test]
+fn a_promise_that_the_workflow_settles_itself_is_a_race() {
+    for race in [
+        "const { promise, resolve } = Promise.withResolvers()
+        pay().then(resolve); after(1).then(() => resolve('late'))",
+        "let resolve; const promise = new Promise(it => { resolve = it })
+        pay().then(resolve); after(1, 'late').then(resolve)",
+        "const promise = new Promise(async end => { after(1, 'late').then(end); end(await pay()) })",
+    ] {
+        for (seconds, expected) in [(0, "pay@0 pay@9"), (2, "late@10")] {
+            let body = format!(
+                "const pay = () => after({seconds}).then(() => step('pay'))
+                {race}
+                return after(9, await promise)"
+            );
+            assert_eq!(trace(&body), expected, "{body}");
+        }
+    }
+}
+
+#[test]
+fn work_that_is_left_at_the_return_is_certainly_wanted_or_does_not_run() {
+    for (body, expected) in [
+        ("flow.sleep('9s'); step('a'); step('b').catch(() => 0); return 0", "a@0 b@0 0@0"),
+        ("const r = [0]; after(9).then(() => { r.push(1); flow.log(1); throw 1 }); return r", "[0]@0"),
+        ("return Promise.all([after(2).then(() => step('a')), Promise.reject()]).catch(() => 0)", "0@0"),
+        ("after(1).then(() => after(1)).then(() => { step('a') }); return 0", "rejected@0"),
+        ("['a', 'b'].forEach(async it => { await step(it) }); return 0", "rejected@0"),
+        ("(async () => { for (;;) await after(1) })(); return 0", "rejected@0"),
+        ("let r = 'late'; step('flaky').then(it => r = it); await after(1); return r", "flaky@0 rejected@1"),
+        (
+            "return new Promise(end => {
+              (async () => { await after(2); end(await step('pay')) })(); after(1, 'late').then(end)
+            })",
+            "rejected@1",
+        ),
+    ] {
+        assert_eq!(trace(body), expected, "{body}");
+    }
+}
+
+#[test]
+fn a_sequential_history_keeps_the_work_that_was_left_at_the_return() {
+    let mut worker = workflow("flow.sleep('1s').then(() => flow.step('a', () => 1)).then(() => 0); return 7");
+    assert_eq!(worker.call("f", json!(0)), json!({"timers": ["1s"]}));
+    assert_eq!(worker.round_trip(json!({"sequential": true})), json!({"sleep": "1s"}));
+    assert_eq!(worker.round_trip(json!({})), json!({"step": "a"}));
+    assert_eq!(worker.round_trip(json!({"done": true})), json!({"reply": 7}));
 }
 
 #[test]

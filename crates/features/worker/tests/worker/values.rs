@@ -39,9 +39,35 @@ fn a_value_without_a_faithful_form_is_rejected() {
         ("new Uint16Array(1)", "Uint16Array"),
         (r"'\ud800'", "surrogate"),
         ("JSON.parse('1234567890123456789')", "rounded"),
+        ("Number(9007199254740993n)", "rounded"),
+        ("db.emit('e', 0, { at: Date.now() })", "looks like milliseconds"),
     ] {
         let report = worker.call("f", json!(code));
         assert_error(&report, error);
         assert_eq!(report["bug"], true, "{code}");
     }
+}
+
+#[test]
+fn a_large_double_that_was_read_can_be_written_back() {
+    let mut worker = Worker::start(
+        "export function f(isRead, db) {
+          db.put('t', 'k', { ...(isRead ? db.get('t', 'k') : { g: [-1799541044671520300] }), visits: 2 })
+        }",
+    );
+    for text in ["1.23456789E20", "9007199254740994.0", "-1.7995410446715203e+18"] {
+        worker.call("f", json!(true));
+        worker.send(format!(r#"{{"value":{{"g":[{text}]}}}}"#).as_bytes());
+        let expected = json!({"g": [text.parse::<Value>().unwrap()], "visits": 2});
+        assert_eq!(worker.receive()["write"][0]["value"], expected);
+    }
+    assert_error(&worker.call("f", json!(false)), "rounded");
+}
+
+#[test]
+fn a_missing_row_in_a_result_is_null() {
+    let mut worker = crate::workflow("return [await flow.step('a', () => [undefined]), undefined]");
+    worker.call("f", json!(0));
+    assert_eq!(worker.round_trip(json!({})), json!({"done": {"value": [null]}}));
+    assert_eq!(worker.round_trip(json!({})), json!({"reply": [[null], null]}));
 }

@@ -190,19 +190,24 @@ fn a_failed_request_excuses_neither_a_typo_nor_an_invalid_result() {
 
 #[test]
 fn an_uncaught_step_failure_fails_the_workflow_even_without_await() {
-    for body in [
-        "await flow.step('a', () => 1)",
-        "flow.step('a', () => 1)",
-        "['a'].forEach(async it => { await flow.step(it, () => 1) })",
+    for (body, is_sequential) in [
+        ("await flow.step('a', () => 1)", false),
+        ("flow.step('a', () => 1)", false),
+        ("['a'].forEach(async it => { await flow.step(it, () => 1) })", true),
     ] {
         let mut worker = workflow(body);
-        worker.call("f", json!(0));
-        let report = worker.round_trip(json!({"error": "down"}));
+        let mut fail_step = |response| {
+            worker.call("f", json!(0));
+            if is_sequential {
+                worker.round_trip(json!({"sequential": true}));
+            }
+            worker.round_trip(response)
+        };
+        let report = fail_step(json!({"error": "down"}));
         assert_error(&report, "shop.js:2:");
         assert_error(&report, "StepFailed: down");
         assert!(report.get("bug").is_none());
-        worker.call("f", json!(0));
-        let report = worker.round_trip(json!({"error": "no", "status": 402}));
+        let report = fail_step(json!({"error": "no", "status": 402}));
         assert_eq!(report, json!({"refuse": 402, "detail": "no"}));
     }
 }

@@ -376,7 +376,7 @@ fn a_handler_cannot_store_a_value_that_json_would_change() {
         ("5 - undefined", "NaN has no JSON form"),
         ("{ tags: new Set([1]) }", "a Set in the field"),
         ("[Promise.resolve(1)]", "a Promise"),
-        ("db.get('t', 'big')", "may have been rounded"),
+        ("Number(db.get('t', 'big').id)", "may have been rounded"),
         ("2 ** 60, { contentType: 'application/json' }", "may have been rounded"),
         ("1, new Date()", "unknown option"),
     ] {
@@ -384,6 +384,8 @@ fn a_handler_cannot_store_a_value_that_json_would_change() {
     }
     assert_eq!(peer.get("/t/k").status, 404);
     assert_eq!(put("[null, {}, 2 ** 53 - 1, 1e300, ':12345678901234567890']").status, 204);
+    assert_eq!(put("db.get('t', 'big')").status, 204);
+    assert_eq!(ok(peer.get("/t/k")), json!({"id": 9_007_199_254_740_993_u64}));
     let generator = admin(&peer, "PUT", "/admin/apps/a", "export function* f() {}");
     problem_saying(&generator, 400, "invalid-app", "generator");
 }

@@ -171,6 +171,10 @@ export function conditionOf({ unchanged }) {
 
 /** Converts a timestamp to microseconds. @param {string} what @param {Timestamp} [time] */
 export function microsOf(what, time) {
+  // As microseconds, these would be the first months of 1970.
+  if (typeof time === "number" && time >= 1e12 && time < 1e13) {
+    throw new Invalid(`${what} needs a Date or microseconds; ${time} looks like milliseconds`);
+  }
   if (typeof time !== "object") return whole(what, time);
   const nanos = Object(time).epochNanoseconds;
   let micros = time instanceof Date ? 1000 * time.getTime() : NaN;

@@ -6,7 +6,7 @@ import { test } from "node:test";
 import { runInNewContext } from "node:vm";
 import { Worker } from "node:worker_threads";
 import { Binary, ExactNumber, RawJson, connect } from "../src/index.js";
-import { contentOf, valueOf } from "../src/values.js";
+import { contentOf, microsOf, valueOf } from "../src/values.js";
 import { solo } from "./peers.js";
 
 const folder = process.env.SKEIN_VECTORS ?? `${import.meta.dirname}/../../vectors`;
@@ -141,4 +141,11 @@ test("with a server", async (t) => {
     assert.deepEqual(message, ["LockTimeout", false]);
     await lock.renew();
   });
+});
+
+test("a timestamp in milliseconds is rejected", () => {
+  const now = Date.now();
+  assert.throws(() => microsOf("sent", now), { name: "Invalid", message: /milliseconds/ });
+  for (const time of [new Date(now), 1000 * now]) assert.equal(microsOf("sent", time), 1000 * now);
+  assert.equal(microsOf("since", 0), 0);
 });

@@ -174,7 +174,11 @@ impl Runs<'_> {
             if saved == gone && pick.is_some() && cut.has_format_4() && !cut.is_replicated(table) {
                 // The user has chosen to destroy what preceded a purge, so no restore needs it.
                 let Horizon { oldest, is_purge } = self.job.horizon(owner.unwrap_or(table)).await?;
-                if is_purge && since < oldest && oldest <= until {
+                if is_purge && until < oldest {
+                    // A replica may still serve the cut, but a whole copy would leave a gap for all
+                    // tables. The backup starts again after the purge.
+                    return Err(SourceError::Gone.into());
+                } else if is_purge && since < oldest {
                     tables.gaps.insert(table, oldest);
                     saved =
                         self.add_changes(table, Window { pick: Pick::Through, since: oldest, until }).await;

@@ -73,7 +73,7 @@ test("a locked cell asks for a token, and names the permission that a change lac
   const user = (...words) => skein(["user", ...words, "--url", server.url], { SKEIN_DIR: server.dir });
   const [root, reader] = [
     await user("add", "root", "--grant", "all"),
-    await user("add", "reader", "--grant", "read *"),
+    await user("add", "reader", "--grant", "read *; history *"),
   ];
   const page = await open(browser, server.url, "/row?table=stock&key=apples");
   await sees(page, "Sign in to Skein");

@@ -397,7 +397,9 @@ async fn history_goes_with_the_retention_of_its_table_and_stays_readable_until_t
     assert_eq!(get(&cell, "k", Some(first)).await, Some((first, Bytes::from_static(b"1"))));
     let oldest = loop {
         match cell.read(T, Bytes::from_static(b"k"), Some(first), soon()).await {
-            Err(RequestError::Gone { oldest }) => break oldest,
+            Err(RequestError::Gone { oldest }) if second <= oldest => break oldest,
+            // The horizon may first advance to a timestamp between the two writes.
+            Err(RequestError::Gone { oldest }) => assert!(first < oldest),
             other => assert_eq!(other.unwrap().time, first),
         }
         tokio::time::sleep(Duration::from_millis(10)).await;

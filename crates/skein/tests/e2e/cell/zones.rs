@@ -1,13 +1,16 @@
 //! Tests that the cell remembers its peers' zones.
 
-use crate::support::peers::{Ground, start_all};
+use crate::support::peers::{Ground, settled, start_all, wait_for_atlas};
 use crate::support::within;
+
+const HOSTS: [&str; 4] =
+    ["0x0000000000000001", "0x0000000000000002", "0x0000000000000003", "0x0000000000000004"];
 
 #[test]
 fn plans_respect_the_stored_zones_and_a_violation_raises_an_alert() {
     let ground = Ground::new();
-    let peers = start_all(&["0x1", "0x2", "0x3", "0x4"], |host, hail| {
-        ground.start_with(host, hail, if host == "0x1" { &["--zone", "north"] } else { &[] })
+    let peers = start_all(&HOSTS, |host, hail| {
+        ground.start_with(host, hail, if host == HOSTS[0] { &["--zone", "north"] } else { &[] })
     });
     let (first, apply) = (&peers[0], ["atlas", "apply", "--yes"]);
     first.command(&[&apply[..], &["--spread", "1,2@north,3@south,4@west", "--cohorts", "2"]].concat());
@@ -23,7 +26,9 @@ fn plans_respect_the_stored_zones_and_a_violation_raises_an_alert() {
     assert!(is_spread(serde_json::from_str(&plan).unwrap()), "{plan}");
 
     assert!(first.command(&["atlas", "plan", "--hosts", "1,2,3"]).contains("the loss of zone north"));
-    first.put_atlas(&[&["0x1", "0x2", "0x3"], &["0x2", "0x3", "0x4"]]);
+    let exposed: [&[&str]; 2] = [&[HOSTS[0], HOSTS[1], HOSTS[2]], &[HOSTS[1], HOSTS[2], HOSTS[3]]];
+    first.put_atlas(&exposed);
+    wait_for_atlas(&[first], &settled(&exposed));
     first.server.raises("zone-at-risk");
     first.command(&[&apply[..], &["--spread", "all", "--detach"]].concat());
     first.server.clears("zone-at-risk");

@@ -186,7 +186,14 @@ pub fn settle(server: &Server, ledger: &mut Ledger, rng: &mut Rng) {
         }
         let fate = match rng.below(2) {
             0 => {
-                let reply = connection.ask("GET", "/tx-status", &[("Transaction-ID", &id)], b"");
+                let mut status =
+                    |target: &str| connection.ask("GET", target, &[("Transaction-ID", &id)], b"");
+                let mut reply = status("/tx-status");
+                if reply.status == 410 {
+                    // An upgraded cell needs the write's age, but 0.9.0 rejects the parameter.
+                    let an_hour_ago = reply.number("server-txclock") - 3_600_000_000;
+                    reply = status(&format!("/tx-status?sent={an_hour_ago}"));
+                }
                 match reply.status {
                     200 => WriteCertainty::Committed(reply.number("value-txclock")),
                     409 => WriteCertainty::Dead,

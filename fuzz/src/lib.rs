@@ -25,12 +25,11 @@ use bytes::Bytes;
 use bytes_of::Take;
 use cost::{bounded, expand};
 use skein_catalog::{Request, file};
-use skein_cohort::Outcome;
 use skein_cohort::entry::{EntryBuilder, WriteEntry};
 use skein_model::access::{AccessList, AccessState, AccessToken};
 use skein_model::frames::REQUEST_BYTES_MAX;
 use skein_model::number::parse_u64;
-use skein_model::{Atlas, Cohort, Cost, HostId, Pick, Schema, TableId, TxClock, TxId};
+use skein_model::{Atlas, Cohort, Cost, HostId, Pick, Schema, TableId, TxClock, TxId, TxOutcome};
 use skein_server::fuzzing;
 use skein_storage::rows::{TxRecord, decode_head, decode_past};
 use std::str::from_utf8;
@@ -213,7 +212,7 @@ pub fn entry(data: &[u8]) {
             builder.write(write.table, &write.key, write.value.as_ref(), &write.info);
         }
         assert!(
-            matches!(decision.outcome, Outcome::Committed(_)) || decision.writes.is_empty(),
+            matches!(decision.outcome, TxOutcome::Committed(_)) || decision.writes.is_empty(),
             "a transaction that was not committed writes nothing"
         );
     }

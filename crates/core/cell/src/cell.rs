@@ -34,7 +34,7 @@ pub use watch::{Watch, WatchEvent, WatchRequest};
 use crate::peer::phases::RequestPhase;
 use crate::peer::routing::find_leader::Attempt;
 use crate::peer::routing::router::{MOVED_BACKOFF, attempt, unexpected};
-use crate::rules::api::{ReadReply, TxOutcome, TxStatus};
+use crate::rules::api::TxStatus;
 use crate::rules::wire::{RowRequest, RowResponse};
 use crate::tasks::transactions;
 use bytes::Bytes;
@@ -44,8 +44,8 @@ use skein_catalog::{Catalog, CatalogError, CatalogState, Command, Outcome, Reque
 use skein_cohort::{MemoryWrite, RequestError};
 use skein_model::access::UserNumber;
 use skein_model::{
-    Atlas, Backoff, CellId, Cost, HostId, PatchFault, Refusal, RowOp, Schema, TableId, Transaction, TxClock,
-    TxId, Value, row_hash,
+    Atlas, Backoff, CellId, Cost, HostId, PatchFault, ReadReply, Refusal, RowOp, Schema, TableId,
+    Transaction, TxClock, TxId, TxOutcome, Value, row_hash,
 };
 use skein_raft::{Load, Throttle};
 use std::sync::Arc;
@@ -250,7 +250,7 @@ impl Cell {
                 false => cohort.read(table, &key, at, deadline).await,
             };
             match read {
-                Ok(read) => return Ok(read.into()),
+                Ok(read) => return Ok(read),
                 Err(error) => self.unless_elsewhere(
                     error,
                     routes.is_alone(slice_index, self.host()) && !cohort.is_relocating(),
@@ -345,7 +345,7 @@ impl Cell {
         let (mut ambiguous, mut pause) = (None, MOVED_BACKOFF);
         loop {
             let routes = router.routes(deadline).await?;
-            tx.ops.iter().try_for_each(|op| routes.check_on_disk(op.table))?;
+            tx.ops.iter().try_for_each(|op| routes.check_supported(op))?;
             let admission = routes.state.admit(&mut tx);
             // Only a first attempt can be rejected here. If the transaction may have run before,
             // its cohort must be asked for the outcome.
@@ -373,7 +373,7 @@ impl Cell {
                     && cohort.leader().borrow().leading
                 {
                     match cohort.write(tx.clone(), ambiguous.is_some(), deadline).await {
-                        Ok(outcome) => return self.finish_write(outcome.into()),
+                        Ok(outcome) => return self.finish_write(outcome),
                         Err(
                             error @ (RequestError::IdReused { .. }
                             | RequestError::Unreserved { .. }
@@ -499,7 +499,7 @@ impl Cell {
         let write = MemoryWrite { op, condition, author, size, id: retry_id };
         if let Some(cohort) = routes.local(slice_index) {
             match cohort.write_in_memory(router.memory_tables(), &write, deadline).await {
-                Ok((outcome, changed)) => return Ok((self.finish_write(outcome.into())?, changed)),
+                Ok((outcome, changed)) => return Ok((self.finish_write(outcome)?, changed)),
                 Err(error) => self.unless_elsewhere(
                     error,
                     routes.is_alone(slice_index, self.host()) && !cohort.is_relocating(),

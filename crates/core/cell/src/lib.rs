@@ -40,9 +40,7 @@ pub use peer::options::{CellOptions, LogOpener, OpenError, OwnerCheck};
 pub use peer::phases::{PhaseTimes, RequestPhase};
 pub use peer::registry::PeerRequest;
 pub use peer::work_queue::{Turn, WorkQueue};
-pub use rules::api::{
-    HostWeight, ReadReply, Readiness, ScanRequest, ScanWindow, TableInfo, TxOutcome, TxStatus,
-};
+pub use rules::api::{HostWeight, Readiness, ScanRequest, ScanWindow, TableInfo, TxStatus};
 pub use rules::drives::{
     DriveChange, DriveChangeError, DriveLabel, DriveState, DriveStatus, DriveTable, Geometry,
 };
@@ -52,6 +50,7 @@ pub use rules::wire::Service;
 pub use skein_cohort::{EventArrivals, RequestError};
 pub use skein_gossip::query;
 pub use skein_model::memory::{MemoryBudget, Permit, ShareKind};
+pub use skein_model::{ReadReply, TxOutcome};
 pub use skein_raft::CopyRate;
 pub use skein_storage::blocking_if_large;
 pub use skein_storage::rows::ScanRow;

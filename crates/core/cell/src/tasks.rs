@@ -18,6 +18,7 @@ pub(crate) mod lan_search;
 pub(crate) mod leader_tasks;
 pub(crate) mod log_reclaim;
 pub(crate) mod marks;
+pub(crate) mod ranges;
 pub(crate) mod rebuild;
 pub(crate) mod reclaim;
 pub(crate) mod replicas;

@@ -9,6 +9,7 @@ mod look_up;
 mod membership;
 mod memory_rows;
 pub(crate) mod participant;
+mod ranges;
 mod reads;
 pub(crate) mod relocation;
 mod scans;
@@ -23,9 +24,10 @@ use crate::replica::shared::{Leadership, Reply, Shared};
 use crate::rules::error::RequestError;
 use crate::rules::ownership::OwnedSlices;
 pub use look_up::LookUpPool;
+pub use ranges::RangeCursors;
 pub(crate) use scans::read_chunk;
 pub use scans::{Scan, ScanOptions};
-use skein_model::{RaftGroupId, Transaction, TxClock, Value, VersionInfo, row_hash};
+use skein_model::{RaftGroupId, ReadReply, Transaction, TxClock};
 use skein_raft::{Group, GroupError, Throttle};
 use skein_storage::blocking;
 use skein_storage::drives::Drives;
@@ -33,7 +35,7 @@ use skein_storage::log::GroupLog;
 use skein_storage::rows::{Digest, Rows, Version};
 pub use startup::CohortOptions;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
@@ -55,6 +57,8 @@ pub(crate) struct Inner {
     waiting_max: usize,
     queue_max: Duration,
     relocating: AtomicBool,
+    /// The number of transactions that this replica has made to finish range operations.
+    own_transactions: AtomicU64,
     pub(crate) throttle: Option<Arc<dyn Throttle>>,
 }
 
@@ -65,26 +69,10 @@ pub(crate) struct Submitted {
     cancel_state: Arc<CancelState>,
 }
 
-/// The result of a read.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Read {
-    /// The timestamp of the read.
-    pub read_time: TxClock,
-    /// The timestamp of the version found; zero for a row that was never written.
-    pub time: TxClock,
-    /// The value; `None` for a tombstone or a row that was never written.
-    pub value: Option<Value>,
-    /// The version's metadata.
-    pub info: VersionInfo,
-}
-
-impl Read {
-    /// Builds the result of a read from its timestamp and the version found.
-    pub(crate) fn found(read_time: TxClock, version: Option<Version>) -> Read {
-        let never = Version { time: TxClock::ZERO, value: None, info: VersionInfo::default() };
-        let Version { time, value, info } = version.unwrap_or(never);
-        Read { read_time, time, value, info }
-    }
+/// Builds the result of a read from its timestamp and the version found.
+fn read_reply(read_time: TxClock, version: Option<Version>) -> ReadReply {
+    let Version { time, value, info } = version.unwrap_or_else(|| Version::deletion(TxClock::ZERO));
+    ReadReply { read_time, time, value, info }
 }
 
 /// A read timestamp and its source.
@@ -106,8 +94,7 @@ impl At {
 /// Whether the owned slices contain all of the transaction's rows. If `is_anchor` is set, they must
 /// also contain the record of its outcome.
 pub(crate) fn has_all(owned: &OwnedSlices, tx: &Transaction, is_anchor: bool) -> bool {
-    (!is_anchor || owned.has(tx.id.anchor()))
-        && tx.ops.iter().all(|op| owned.has(row_hash(op.table, &op.key)))
+    (!is_anchor || owned.has(tx.id.anchor())) && tx.ops.iter().all(|op| owned.has_rows_of(op))
 }
 
 impl Cohort {

@@ -1,7 +1,8 @@
 //! Large values: a manifest in the row, and chunks in a hidden table.
 //! `crates/features/values/README.md` describes the design.
 
-use crate::system_tables::FIRST_CHUNKS;
+use crate::partition::PARTITIONED_IDS;
+use crate::system_tables::{FIRST_CHUNKS, FIRST_PARTITIONED_CHUNKS};
 use crate::{ContentType, TableId, Value};
 use bytes::{Buf, BufMut, Bytes};
 use serde::{Deserialize, Serialize};
@@ -13,18 +14,24 @@ use std::sync::Arc;
 pub const CHUNK_BYTES: usize = 1 << 20;
 /// The maximum size of a large value.
 pub const LARGE_BYTES_MAX: u64 = 16 << 30;
-/// The exclusive upper bound on the IDs of tables that can store large values.
+/// The exclusive upper bound on the IDs of unpartitioned tables that can store large values.
 pub const TABLE_IDS_END: u64 = 1 << 30;
 
 impl TableId {
     /// The hidden table that stores the chunks of this table's large values, or `None` if this
     /// table cannot store large values.
     pub fn chunks(self) -> Option<TableId> {
-        (self.0 < TABLE_IDS_END).then(|| TableId(FIRST_CHUNKS.0 + self.0))
+        match self.separator() {
+            Some(_) => Some(TableId(self.0 + PARTITIONED_IDS)),
+            None => (self.0 < TABLE_IDS_END).then(|| TableId(FIRST_CHUNKS.0 + self.0)),
+        }
     }
 
     /// The inverse of [`TableId::chunks`].
     pub fn owner_of_chunks(self) -> Option<TableId> {
+        if (FIRST_PARTITIONED_CHUNKS..FIRST_CHUNKS).contains(&self) {
+            return Some(TableId(self.0 - PARTITIONED_IDS));
+        }
         self.0.checked_sub(FIRST_CHUNKS.0).filter(|id| *id < TABLE_IDS_END).map(TableId)
     }
 }
@@ -141,7 +148,7 @@ mod tests {
 
     #[test]
     fn only_low_ids_have_chunks_and_no_two_share_them() {
-        for id in [0, 0x1000, TABLE_IDS_END - 1].map(TableId) {
+        for id in [0, 0x1000, TABLE_IDS_END - 1, TableId::partitioned(b'/', 5).unwrap().0].map(TableId) {
             let chunks = id.chunks().unwrap();
             assert!(chunks.is_reserved() && chunks.owner_of_chunks() == Some(id));
         }

@@ -4,7 +4,8 @@
 //! Nothing here opens a file, reads a clock or generates random numbers. The caller passes in any
 //! data, times and random values. Read the modules in this order: [`ids`], [`clock`], [`row`],
 //! [`tx`], [`anchor`], [`window`], [`schema`], [`atlas`], [`access`], [`system_tables`],
-//! [`table_events`], [`origin`], [`apps`], [`index`], [`budget`], [`large`], [`frames`].
+//! [`table_events`], [`partition`], [`ranges`], [`origin`], [`apps`], [`index`], [`budget`],
+//! [`large`], [`frames`].
 #![forbid(unsafe_code)]
 
 #[macro_use]
@@ -34,10 +35,13 @@ mod lock;
 pub mod memory;
 pub mod number;
 pub mod origin;
+mod outcome;
+pub mod partition;
 pub mod patch;
 pub mod planted;
 pub mod ports;
 pub mod probe;
+pub mod ranges;
 pub mod row;
 pub mod schedule;
 pub mod schema;
@@ -60,7 +64,9 @@ pub use key_range::{KeyRange, Order};
 pub use lock::{locked, read_locked, write_locked};
 pub use number::NumberError;
 pub use origin::{Conflict, LosingWrite, Origin, Precedes};
+pub use outcome::{ReadReply, TxOutcome};
 pub use patch::{Patch, PatchFault};
+pub use ranges::{RangeAction, RangeOp};
 pub use row::{Slice, SliceError, row_hash};
 pub use schema::{
     RESERVED_NAMES, Retain, Schema, SchemaError, SchemaFault, SchemaProblem, TableSchema, TableSettings,
@@ -69,7 +75,8 @@ pub use schema::{
 pub use table_events::{Marker, TableConfig, TableEvent, TableState};
 pub use ttl::{Ttl, TtlRule};
 pub use tx::{
-    ContentType, Expect, Refusal, RowOp, Transaction, TxId, TxIdError, Value, VersionInfo, WriteOp,
+    Attachment, ContentType, Expect, Refusal, RowOp, Transaction, TxId, TxIdError, Value, VersionInfo,
+    WriteOp,
 };
 pub use version::{CellVersion, VersionGate};
 pub use window::{Pick, Window};

@@ -111,6 +111,15 @@ named! {
         EarlyProgress = "early-progress",
         /// An etcd writer acknowledges a keepalive without checking that it is still the writer.
         UnconfirmedKeepalive = "unconfirmed-keepalive",
+        /// A prepared transaction does not lock the ranges that it holds.
+        ReleasedRange = "released-range",
+        /// A hold on an index query misses a row that has entered the result.
+        MissedIndexInsert = "missed-index-insert",
+        /// During a resharding, a range operation reaches only the cohorts of the first half of the
+        /// slices.
+        ReshardedRange = "resharded-range",
+        /// Readers do not see a range deletion until its rows have been deleted one by one.
+        LateRangeDeletion = "late-range-deletion",
         /// A peer uses the formats of its release before the upgrade is finalised.
         EarlyFormat = "early-format",
         /// A cell version is activated before all peers have confirmed it.
@@ -161,6 +170,11 @@ impl Bug {
     /// Whether the bug appears only through the etcd API.
     pub const fn is_in_etcd(self) -> bool {
         matches!(self, Bug::UnconditionalHead | Bug::EarlyProgress | Bug::UnconfirmedKeepalive)
+    }
+
+    /// Whether the bug appears only with range operations.
+    pub const fn is_in_ranges(self) -> bool {
+        Bug::ReleasedRange as u8 <= self as u8 && self as u8 <= Bug::LateRangeDeletion as u8
     }
 
     /// Whether the bug appears only during a rolling upgrade.

@@ -1,17 +1,22 @@
 //! Hash partitioning: maps a row to its slice and its cohort by MurmurHash3.
 
 use crate::TableId;
+use crate::partition::partition_key;
 use serde::{Deserialize, Serialize};
 
 /// Hashes a row with MurmurHash3_x86_32 and seed 0. The input is the table ID (8 bytes,
-/// little-endian), the key length (4 bytes, little-endian) and the key.
+/// little-endian), the key length (4 bytes, little-endian) and the key. For a row of a
+/// [partitioned](crate::partition) table, the ID counts as zero, and the key is the partition key.
 ///
 /// The low bits of the hash select the row's cohort and slice. The algorithm is A. Appleby's
 /// public-domain MurmurHash3, and the tests contain reference vectors. This implementation hashes
 /// the three parts without first copying them into one buffer.
 pub fn row_hash(table: TableId, key: &[u8]) -> u32 {
+    let (table, key) = match table.separator() {
+        None => (table.0, key),
+        Some(separator) => (0, partition_key(separator, key)),
+    };
     let mut h = 0u32;
-    let table = table.0;
     h = mix(h, table as u32);
     h = mix(h, (table >> 32) as u32);
     h = mix(h, key.len() as u32);

@@ -72,6 +72,14 @@ system_tables! {
     /// The [records](crate::apps::RecordKey) of the app transactions that have written to a
     /// replication group.
     IDEMPOTENCY_RECORDS = 22,
+    /// [Range operations](crate::RangeOp) in transactions and log entries. It has no stored rows.
+    RANGES = 23,
+    /// The [writes](crate::ranges::StagedWrite) that wait for a range operation to apply them.
+    STAGED_WRITES = 24,
+    /// The first ID of a [partitioned](crate::partition) table. These tables belong to users.
+    FIRST_PARTITIONED = 0x2000_0000,
+    /// The large-value chunks for the first partitioned table. Those for the others follow.
+    FIRST_PARTITIONED_CHUNKS = 0x3000_0000,
     /// The large-value chunks for table 0. The chunk tables for other tables follow.
     FIRST_CHUNKS = 0x4000_0000,
     /// The first table of index entries. Index tables extend to the last reserved ID.
@@ -79,8 +87,13 @@ system_tables! {
 }
 
 impl TableId {
-    /// Whether the ID is reserved for the server. The highest ID is not reserved.
+    /// Whether the table belongs to the server. The highest ID and partitioned tables do not.
     pub fn is_reserved(self) -> bool {
-        FIRST <= self.0 && self.0 != u64::MAX
+        FIRST <= self.0 && self.0 != u64::MAX && self.separator().is_none()
+    }
+
+    /// Whether the table holds the entries of an index.
+    pub fn is_index(self) -> bool {
+        FIRST_INDEX <= self && self.0 != u64::MAX
     }
 }

@@ -1,5 +1,7 @@
 //! The data model for writes: values, row operations and transactions.
 
+mod encoding;
+
 use crate::access::UserNumber;
 use crate::apps::Provenance;
 use crate::index::UniqueReservation;
@@ -104,6 +106,7 @@ impl WriteOp {
 /// fails, the transaction is rejected as stale. HTTP `If-…` headers are translated into these
 /// preconditions.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(into = "encoding::Clause", try_from = "encoding::Clause")]
 pub enum Expect {
     /// The row has a value.
     Live,
@@ -120,24 +123,30 @@ pub enum Expect {
     /// The operation's [origin](RowOp::origin) wins over the row's latest version under
     /// last-writer-wins.
     Precedes(Precedes),
-    /// Always satisfied. The server uses this variant to attach a reservation, which allows the
-    /// operation to add a key to a unique index.
-    Reserved(Box<UniqueReservation>),
-    /// Always satisfied. When attached to the first operation, it carries the digest of a request
-    /// whose operations may differ between retries. In that case, the digest alone determines
-    /// whether a transaction with the same ID is a retry.
-    StandsFor(u64),
     /// The row's latest version (value or tombstone) is at or after this timestamp. This
     /// precondition is added by the server.
     NotBefore(TxClock),
-    /// Always satisfied. Marks the operation as a repair, which does not fire triggers.
+}
+
+/// Information that the server adds to an operation. It never makes the operation fail.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Attachment {
+    /// Allows the operation to add a key to a unique index.
+    Reserved(Box<UniqueReservation>),
+    /// On the first operation, the digest of a request whose operations may differ between retries.
+    /// The digest alone then determines whether a transaction with the same ID is a retry.
+    StandsFor(u64),
+    /// The operation is a repair, which does not fire triggers.
     NoTriggers,
-    /// Always satisfied. On the first operation, marks a transaction that only deletes data, apart
-    /// from small records of its own, so that a full disk accepts it. Requires cell version 0.10.
+    /// On the first operation, marks a transaction that only deletes data, apart from small records
+    /// of its own, so that a full disk accepts it. Requires cell version 0.10.
     Upkeep,
-    /// Always satisfied. Identifies the app transaction that makes this write, for the events of
-    /// the triggers that the write fires. Requires cell version 0.10.
+    /// Identifies the app transaction that makes this write, for the events of the triggers that
+    /// the write fires. Requires cell version 0.10.
     CausedBy(Box<Provenance>),
+    /// On every operation of a transaction: the writes belong to the [range
+    /// operation](crate::ranges) that committed at this timestamp, and their versions get it too.
+    Backdated(TxClock),
 }
 
 impl Expect {
@@ -158,8 +167,6 @@ impl Expect {
             Expect::VersionNotIn(times) => !live || !times.contains(&time),
             Expect::NotAfter(limit) => time <= *limit,
             Expect::NotBefore(limit) => *limit <= time,
-            Expect::Reserved(_) | Expect::StandsFor(_) | Expect::NoTriggers | Expect::Upkeep => true,
-            Expect::CausedBy(_) => true,
             // The caller must evaluate these preconditions, because they depend on the value's
             // expiry time and origin.
             Expect::Expired(_) | Expect::Precedes(_) => false,
@@ -169,6 +176,7 @@ impl Expect {
 
 /// One operation on one row.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(into = "encoding::EncodedOp", from = "encoding::EncodedOp")]
 pub struct RowOp {
     /// The row's table.
     pub table: TableId,
@@ -178,6 +186,8 @@ pub struct RowOp {
     pub op: WriteOp,
     /// Additional preconditions on the row; all must hold.
     pub expect: Vec<Expect>,
+    /// What the server has added to the operation.
+    pub attached: Vec<Attachment>,
     /// Whether a failed precondition skips this operation instead of rejecting the transaction.
     pub or_skip: bool,
     /// The TTL of the new value.
@@ -200,12 +210,27 @@ impl RowOp {
             key,
             op,
             expect: Vec::new(),
+            attached: Vec::new(),
             or_skip: false,
             ttl: None,
             keeps_ttl: false,
             origin: None,
             fence: 0,
         }
+    }
+
+    /// The timestamp of the range operation to which this write [belongs](Attachment::Backdated).
+    #[inline]
+    pub fn backdated(&self) -> Option<TxClock> {
+        if let Some(Attachment::Backdated(time)) = self.attached.first() { Some(*time) } else { None }
+    }
+
+    /// The operation's reservations of keys in unique indexes, oldest first.
+    pub fn reservations(&self) -> impl DoubleEndedIterator<Item = &UniqueReservation> {
+        self.attached.iter().filter_map(|attachment| match attachment {
+            Attachment::Reserved(reservation) => Some(&**reservation),
+            _ => None,
+        })
     }
 
     /// Applies a TTL rule to the operation. Operations that do not write a value have no TTL.

@@ -6,8 +6,8 @@
 use bytes::Bytes;
 use proptest::prelude::*;
 use skein_model::{
-    ContentType, Expect, Pick, Refusal, RowOp, Slice, TableId, Transaction, TxClock, TxId, Value, Window,
-    WriteOp,
+    Attachment, ContentType, Expect, Pick, Refusal, RowOp, Slice, TableId, Transaction, TxClock, TxId, Value,
+    Window, WriteOp,
 };
 
 fn round<T: serde::Serialize + serde::de::DeserializeOwned>(value: &T) -> T {
@@ -30,7 +30,10 @@ fn a_transaction_comes_back_as_it_was_sent() {
                 WriteOp::Update(value(ContentType::Other("text/x".into()))),
                 vec![Expect::NotAfter(TxClock::MAX)],
             ),
-            op(WriteOp::Delete, Vec::new()),
+            RowOp {
+                attached: vec![Attachment::StandsFor(4), Attachment::NoTriggers],
+                ..op(WriteOp::Delete, vec![Expect::NotBefore(TxClock(2))])
+            },
         ],
     };
     assert_eq!(round(&tx), tx);

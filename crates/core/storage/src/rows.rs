@@ -21,7 +21,10 @@ mod header;
 mod meta;
 mod origins;
 mod outcomes;
+mod pending_ranges;
+mod range_holds;
 mod refill;
+mod removals;
 mod retention;
 mod scan;
 mod table_states;
@@ -30,13 +33,15 @@ mod transfer;
 
 pub use apply::{Changes, Commit, TtlExtension, Write};
 pub use chunk::ChunkError;
-pub use codec::{DecodeError, Entry, ROWS_FORMAT, TxOutcome, TxRecord, decode_head, decode_past};
+pub use codec::{DecodeError, Entry, ROWS_FORMAT, StoredOutcome, TxRecord, decode_head, decode_past};
 pub use digest::{Digest, Misdated};
 pub use extract::{Extract, ExtractPosition, Extracted, RawEntry, raw_entries};
 pub use garbage::{Reclaimable, TableHistory};
 pub use header::{VersionHeader, header_bytes, put_header};
 pub use origins::IndexEntry;
 pub use outcomes::Lifetime;
+pub use pending_ranges::LiveHeads;
+pub use range_holds::{HeldRange, HoldError};
 pub use refill::Refill;
 pub use retention::Horizons;
 pub use scan::{ChunkBudget, ScanPosition, ScanRow, ScanSpec};
@@ -50,11 +55,12 @@ use garbage::{Garbage, lock};
 use retention::{Retention, is_forgotten_tombstone};
 use skein_model::large::TABLE_IDS_END;
 use skein_model::planted::{self, Bug};
-use skein_model::system_tables::FIRST_CHUNKS;
-use skein_model::{Order, Origin, TableId, TableState, Ttl, TxClock, TxId, Value, VersionInfo, read_locked};
+use skein_model::ranges::PendingRanges;
+use skein_model::system_tables::{FIRST_CHUNKS, FIRST_PARTITIONED_CHUNKS};
+use skein_model::{Order, Origin, TableId, Ttl, TxClock, TxId, Value, VersionInfo, read_locked};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Bound, RangeInclusive};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, RwLock, RwLockReadGuard};
 
 /// An error from the row store.
@@ -77,6 +83,12 @@ pub enum RowsError {
         /// The table.
         table: TableId,
     },
+    /// The rows cannot be read until a [range operation](skein_model::ranges) has been finished.
+    #[error("a rewind, a restore or a range deletion is still writing rows of table {table}")]
+    RangePending {
+        /// The table that is being written.
+        table: TableId,
+    },
     /// The engine failed; its error describes what state the store is in.
     #[error(transparent)]
     Engine(#[from] EngineError),
@@ -87,7 +99,7 @@ impl RowsError {
     pub fn is_full(&self) -> bool {
         match self {
             RowsError::Engine(e) => e.is_full(),
-            RowsError::Gone { .. } | RowsError::Dropped { .. } => false,
+            RowsError::Gone { .. } | RowsError::Dropped { .. } | RowsError::RangePending { .. } => false,
         }
     }
 
@@ -131,15 +143,6 @@ impl Version {
         Version { time, value: None, info: VersionInfo::default() }
     }
 
-    /// Returns this version, or a tombstone if the table was emptied after the version was written
-    /// and no later than `at`.
-    fn unless_emptied(self, table: Option<&TableState>, at: TxClock) -> Version {
-        match table.and_then(|table| table.emptied_after(self.time)) {
-            Some(emptied) if emptied <= at && self.value.is_some() => Version::deletion(emptied),
-            _ => self,
-        }
-    }
-
     /// Returns the version as seen by a reader at the given timestamp. An expired value appears as
     /// a deletion.
     pub fn seen_at(self, at: TxClock) -> Version {
@@ -174,6 +177,8 @@ pub struct MetaState {
     pub horizons: Horizons,
     /// The rows that this cohort owns, encoded by the log's owner. `None` if never set.
     pub ownership: Option<Bytes>,
+    /// The range operations that have not been finished.
+    pub ranges: PendingRanges,
 }
 
 /// Information about a non-empty table.
@@ -200,8 +205,10 @@ struct Inner {
     retention: Arc<Retention>,
     /// Whether the next batch must write the store's format version.
     fresh: AtomicBool,
-    /// Whether there may be values that expire.
-    ends: AtomicBool,
+    /// Zero if no value expires. Each write of such a value increases it.
+    ends: AtomicU64,
+    /// Whether any range operation is pending.
+    has_ranges: AtomicBool,
     /// Whether any table event has been recorded.
     has_states: AtomicBool,
     /// The tables whose state is newer in `meta` than in the engine.
@@ -228,7 +235,8 @@ impl Rows {
     pub fn open(engine: Arc<dyn Engine>) -> Result<Rows, RowsError> {
         let view = engine.view()?;
         let (meta, fresh) = meta::load(&*view)?;
-        let chunks_tables = table_ids(&*view, FIRST_CHUNKS.0..=FIRST_CHUNKS.0 + TABLE_IDS_END - 1)?;
+        let chunks_tables =
+            table_ids(&*view, FIRST_PARTITIONED_CHUNKS.0..=FIRST_CHUNKS.0 + TABLE_IDS_END - 1)?;
         drop(view);
         // A missing `applied` does not prove that the store is empty: a crash may have interrupted
         // the first checkpoint before `Meta` was flushed.
@@ -245,13 +253,14 @@ impl Rows {
             time_index: Mutex::new(time_index::TimeIndex::new(latest)),
             engine,
             has_states: AtomicBool::new(!meta.horizons.states.is_empty()),
+            has_ranges: AtomicBool::new(!meta.ranges.is_empty()),
             unwritten_states: Mutex::default(),
             examined_floors: Mutex::default(),
             chunks_tables: Mutex::new(chunks_tables.into_iter().collect()),
             meta: RwLock::new(meta),
             retention,
             fresh: AtomicBool::new(fresh),
-            ends: AtomicBool::new(true),
+            ends: AtomicU64::new(1),
             garbage: Mutex::new(Garbage::new(empty)),
             census: Mutex::new(census::Census::new(empty)),
             reclaiming: Mutex::default(),
@@ -264,25 +273,28 @@ impl Rows {
     /// A tombstone is reported until compaction drops it, which may be long after the horizon has
     /// passed it.
     pub fn latest(&self, table: TableId, key: &[u8]) -> Result<Latest, RowsError> {
-        self.latest_with_size(table, key, false).map(|(latest, _)| latest)
+        self.latest_with_size(table, key, TxClock::MAX, false).map(|(latest, _)| latest)
     }
 
     /// Like [`Rows::latest`]. Also returns the number of bytes that the engine had to read.
-    /// `before_write` is a hint; see [`Engine::peek_before_write`].
+    /// Truncations and range deletions after `at` are ignored. `before_write` is a hint; see
+    /// [`Engine::peek_before_write`].
     pub fn latest_with_size(
         &self,
         table: TableId,
         key: &[u8],
+        at: TxClock,
         before_write: bool,
     ) -> Result<(Latest, usize), RowsError> {
+        let removals = self.removals(table);
         let head_key = codec::head_key(table, key);
         let Some((head, _)) = self.head_metadata(&head_key, before_write)? else {
             return Ok((Latest::default(), 0));
         };
         let damaged = |e| RowsError::undecodable(Keyspace::Head, &head_key, e);
         let (time, live) = codec::decode_stamp(&head).map_err(damaged)?;
-        if live && let Some(time) = self.table_state(table).and_then(|state| state.emptied_after(time)) {
-            return Ok((Latest { time, ..Latest::default() }, head.len()));
+        if live && let Some(Version { time, info, .. }) = removals.deletion(key, time, at) {
+            return Ok((Latest { time, origin: info.origin, ..Latest::default() }, head.len()));
         }
         let origin = codec::decode_origin(&head).map_err(damaged)?;
         Ok((
@@ -314,13 +326,22 @@ impl Rows {
     /// The newest version of a row as it is stored, even if its value has expired. `None` if the
     /// row was never written.
     pub fn newest(&self, table: TableId, key: &[u8]) -> Result<Option<Version>, RowsError> {
+        self.newest_as_of(table, key, TxClock::MAX)
+    }
+
+    /// Like [`Rows::newest`], but ignores truncations and range deletions after `at`.
+    pub fn newest_as_of(
+        &self,
+        table: TableId,
+        key: &[u8],
+        at: TxClock,
+    ) -> Result<Option<Version>, RowsError> {
+        let removals = self.removals(table);
         let head_key = codec::head_key(table, key);
         let Some(head) = self.engine().get(Keyspace::Head, &head_key)? else { return Ok(None) };
         let entry = decode_head(&head).map_err(|e| RowsError::undecodable(Keyspace::Head, &head_key, e))?;
         let time = entry.stamp;
-        Ok(Some(
-            entry.into_version(time, &head).unless_emptied(self.table_state(table).as_deref(), TxClock::MAX),
-        ))
+        Ok(Some(removals.apply(key, entry.into_version(time, &head), at)))
     }
 
     /// Returns rows whose values expired at or before `until`, in expiry order, starting after
@@ -333,15 +354,20 @@ impl Rows {
     ) -> Result<Vec<ExpiredRow>, RowsError> {
         // Return early if the store has no expiring values, as is usually the case. This avoids a
         // range read, which would sort the write buffer.
-        if !self.inner.ends.swap(false, Ordering::AcqRel) {
+        let writes = self.inner.ends.load(Ordering::Acquire);
+        if writes == 0 {
             return Ok(Vec::new());
         }
-        let view = self.engine().view().inspect_err(|_| self.inner.ends.store(true, Ordering::Release))?;
+        let view = self.engine().view()?;
         let (first, last) = ([codec::ENDS], [codec::ENDS + 1]);
-        let any = view.range(Keyspace::Tx, Bound::Included(&first), Bound::Excluded(&last)).next().is_some();
-        // Use `fetch_or`, because a concurrent write of an expiring value may have set the flag
-        // again.
-        self.inner.ends.fetch_or(any, Ordering::AcqRel);
+        // This search passes the entries of all recently expired rows, so a cursor avoids it.
+        if from.is_none()
+            && view.range(Keyspace::Tx, Bound::Included(&first), Bound::Excluded(&last)).next().is_none()
+        {
+            // The exchange fails if an expiring value has been written meanwhile.
+            let _ = self.inner.ends.compare_exchange(writes, 0, Ordering::AcqRel, Ordering::Acquire);
+            return Ok(Vec::new());
+        }
         let from = from.map_or(Bytes::from_static(&[codec::ENDS]), |it| {
             codec::end_key(it.end, &codec::head_key(it.table, &it.key))
         });
@@ -363,10 +389,8 @@ impl Rows {
     /// never to have been written. Fails with [`RowsError::Gone`] if `at` is outside the retention
     /// window.
     pub fn read(&self, table: TableId, key: &[u8], at: TxClock) -> Result<Option<Version>, RowsError> {
-        let state = self.usable_table(table, at)?;
-        let found = self
-            .look_up(table, key, at)?
-            .map(|version| version.unless_emptied(state.as_deref(), at).seen_at(at));
+        let removals = self.readable(table, at, |range| range.contains(table, key))?;
+        let found = self.look_up(table, key, at)?.map(|version| removals.apply(key, version, at).seen_at(at));
         // Check after the lookup, in case the horizon advanced concurrently and the version was
         // dropped.
         let oldest = self.check_horizon(table, at)?;

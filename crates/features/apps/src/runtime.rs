@@ -38,7 +38,7 @@ use skein_cell::{Cell, Next, ReadReply, RequestError, ScanRequest, ScanRow, Serv
 use skein_model::access::UserNumber;
 use skein_model::apps::App;
 use skein_model::system_tables::APP_CODE;
-use skein_model::{Expect, PatchFault, Refusal, RowOp, TableId, Transaction, TxClock, WriteOp};
+use skein_model::{PatchFault, Refusal, RowOp, TableId, Transaction, TxClock, WriteOp};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::sync::watch;
@@ -264,8 +264,7 @@ impl Apps {
                 .cell
                 .write(Transaction { id, id_from_client: false, condition: None, author, ops }, deadline)
         };
-        let is_condition = |expect: &Expect| !matches!(expect, Expect::CausedBy(_));
-        let is_read = |op: &&RowOp| op.expect.iter().any(is_condition) && !op.or_skip;
+        let is_read = |op: &&RowOp| !op.expect.is_empty() && !op.or_skip;
         let hold = |op: &RowOp| RowOp {
             expect: op.expect.clone(),
             ..RowOp::new(op.table, op.key.clone(), WriteOp::Hold)

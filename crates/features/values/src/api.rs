@@ -250,7 +250,7 @@ fn too_large() -> Box<Problem> {
 fn standing_for(mut options: WriteOptions, row: &RowName, content: impl Serialize) -> WriteOptions {
     let request =
         (row.table, &row.key, options.condition, &options.expect, options.ttl, options.creates, content);
-    options.expect.push(Expect::StandsFor(xxh3_64(&encode(&request))));
+    options.stands_for = Some(xxh3_64(&encode(&request)));
     options
 }
 

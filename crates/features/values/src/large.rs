@@ -17,7 +17,8 @@ use skein_cohort::RequestError;
 use skein_model::access::{Action, TableRef};
 use skein_model::large::{CHUNK_BYTES, Extent, LargeManifest, SavedChunk, UploadId};
 use skein_model::{
-    CellVersion, ContentType, Expect, KeyRange, Pick, RowOp, TableId, Ttl, TxClock, Value, WriteOp,
+    Attachment, CellVersion, ContentType, Expect, KeyRange, Pick, RowOp, TableId, Ttl, TxClock, Value,
+    WriteOp,
 };
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -335,7 +336,7 @@ impl Upload {
         let frees_space =
             !ops.is_empty() && ops.iter().all(|op| matches!(op.op, WriteOp::Delete | WriteOp::Hold));
         if frees_space && self.cell.state().has(CellVersion::V0_10) {
-            record_op.expect.push(Expect::Upkeep);
+            record_op.attached.push(Attachment::Upkeep);
         }
         ops.insert(0, record_op);
         if ops.iter().all(|op| op.table != self.row.table) {

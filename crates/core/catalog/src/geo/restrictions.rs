@@ -111,15 +111,11 @@ fn describe_unique(group: &GeoGroup, range: &GeoRange, pointer: &str) -> String 
 
 /// Names the way in which an operation depends on its row's current version, if it does.
 fn dependence(op: &RowOp, condition: Option<TxClock>) -> Option<&'static str> {
-    let is_condition =
-        |expect: &Expect| !matches!(expect, Expect::Reserved(_) | Expect::StandsFor(_) | Expect::NoTriggers);
     match op.op {
         _ if op.expect.first() == Some(&LOCAL_GUARD) => None,
         WriteOp::Create(_) => Some("a create or a lock"),
         WriteOp::Change(_) => Some("an add, an append or a patch"),
-        _ if condition.is_some() || op.expect.iter().any(is_condition) => {
-            Some("a write that depends on a row's version")
-        }
+        _ if condition.is_some() || !op.expect.is_empty() => Some("a write that depends on a row's version"),
         _ => None,
     }
 }

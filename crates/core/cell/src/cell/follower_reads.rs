@@ -4,10 +4,9 @@
 use crate::cell::Cell;
 use crate::peer::follower_reads::{recent, shows};
 use crate::peer::routing::routes::Routes;
-use crate::rules::api::ReadReply;
 use bytes::Bytes;
 use skein_cohort::{Cohort, RequestError};
-use skein_model::{TableId, TxClock, row_hash};
+use skein_model::{ReadReply, TableId, TxClock, row_hash};
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -31,7 +30,7 @@ impl Cell {
         match read {
             Ok(Some(read)) => {
                 metrics::counter!("skein_follower_reads_total").increment(1);
-                Ok(Some(read.into()))
+                Ok(Some(read))
             }
             Ok(None) => {
                 self.peer.read_demand.note(group);

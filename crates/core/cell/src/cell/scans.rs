@@ -60,6 +60,7 @@ impl Cell {
         age: Duration,
         deadline: Instant,
     ) -> Result<Scan, RequestError> {
+        request.narrow();
         if request.window.until.is_none() {
             let routes = self.peer.router.routes(deadline).await?;
             let recent = self.recent_of_all(&routes, &routes.slice_indexes(request.slice), age);
@@ -96,7 +97,12 @@ impl Cell {
     }
 
     /// Starts a scan, using a single timestamp for all cohorts that overlap the slice.
-    pub fn scan(&self, request: ScanRequest, deadline: Instant) -> BoxFuture<'_, Result<Scan, RequestError>> {
+    pub fn scan(
+        &self,
+        mut request: ScanRequest,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<Scan, RequestError>> {
+        request.narrow();
         Box::pin(async move {
             let deadline =
                 self.await_timestamp(request.window.until.unwrap_or(request.window.since), deadline).await?;

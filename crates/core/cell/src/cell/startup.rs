@@ -194,6 +194,7 @@ impl Cell {
         peer.start_job(tasks::retention::ApplyRetention::default(), OnStop::Finish);
         peer.start_job(tasks::reclaim::ReclaimSpace::default(), OnStop::Finish);
         peer.start_job(tasks::expiry::ExpireRows::default(), OnStop::Finish);
+        peer.start_job(tasks::ranges::FinishRanges::default(), OnStop::Finish);
         peer.start_job(tasks::census::CountRows, OnStop::Finish);
         self.start_job(tasks::resharding::Reshard::default());
         self.start_job(tasks::closed_times::FetchClosedTimes);

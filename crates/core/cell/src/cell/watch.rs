@@ -234,6 +234,7 @@ impl Cell {
     ) -> BoxFuture<'_, Result<Watch, RequestError>> {
         Box::pin(async move {
             let WatchRequest { table, since, key, end, slice } = request;
+            let slice = slice.within(table, &key, end.as_deref());
             let deadline = self.await_timestamp(since.unwrap_or_default(), deadline).await?;
             let router = self.peer.router.clone();
             let routes = router.routes(deadline).await?;

@@ -2,44 +2,7 @@
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
-use skein_cohort::{Outcome, Read};
-use skein_model::{HostId, Order, Pick, Refusal, Slice, TableId, TxClock, Value, VersionInfo, Window};
-
-/// The result of reading one row.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ReadReply {
-    /// The read timestamp. Every subsequent write to the row gets a later timestamp.
-    pub read_time: TxClock,
-    /// The timestamp of the newest version at or before `read_time`, which may be a tombstone. Zero
-    /// if there is none.
-    pub time: TxClock,
-    /// The value of that version. `None` for a tombstone and for a row that was never written.
-    pub value: Option<Value>,
-    /// The version's metadata.
-    pub info: VersionInfo,
-}
-
-/// The outcome of a transaction.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum TxOutcome {
-    /// The transaction committed at this timestamp, and is durable on a majority.
-    Committed(TxClock),
-    /// The transaction was permanently rejected because a condition failed. Nothing was written.
-    Refused(Refusal),
-    /// The transaction was permanently aborted because a client queried its status before it was
-    /// decided. Nothing was written.
-    Aborted,
-}
-
-impl TxOutcome {
-    /// The timestamp of the commit, or `None` if nothing was written.
-    pub fn committed(self) -> Option<TxClock> {
-        match self {
-            TxOutcome::Committed(time) => Some(time),
-            TxOutcome::Refused(_) | TxOutcome::Aborted => None,
-        }
-    }
-}
+use skein_model::{HostId, Order, Pick, Slice, TableId, TxClock, Window};
 
 /// The status of a transaction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -73,6 +36,11 @@ pub struct ScanRequest {
 }
 
 impl ScanRequest {
+    /// Limits the request to one cohort if its keys are in one partition.
+    pub(crate) fn narrow(&mut self) {
+        self.slice = self.slice.within(self.table, &self.key, self.end.as_deref());
+    }
+
     /// A request for the current keys in a range of a table.
     pub fn keys(table: TableId, key: Bytes, end: Option<Bytes>) -> ScanRequest {
         let window = ScanWindow { pick: Pick::Latest, since: TxClock::ZERO, until: None };
@@ -146,28 +114,4 @@ pub struct TableInfo {
     pub history_bytes: Option<u64>,
     /// Whether the table has ever been purged.
     pub was_purged: bool,
-}
-
-impl From<Outcome> for TxOutcome {
-    fn from(outcome: Outcome) -> TxOutcome {
-        match outcome {
-            Outcome::Committed(time) => TxOutcome::Committed(time),
-            Outcome::Refused(refusal) => TxOutcome::Refused(refusal),
-            Outcome::Aborted => TxOutcome::Aborted,
-        }
-    }
-}
-
-impl ReadReply {
-    /// Whether the row's sliding TTL is due to be extended by
-    /// [`Cell::record_use`](crate::Cell::record_use).
-    pub fn needs_extension(&self) -> bool {
-        self.info.ttl.is_some_and(|ttl| ttl.needs_extension(self.time, self.read_time))
-    }
-}
-
-impl From<Read> for ReadReply {
-    fn from(Read { read_time, time, value, info }: Read) -> ReadReply {
-        ReadReply { read_time, time, value, info }
-    }
 }

@@ -83,3 +83,6 @@ skein_testkit::golden_layout!(
     skein_model::BulkDeletion,
     skein_model::apps::RowChange
 );
+
+#[cfg(test)]
+skein_testkit::golden_layout!(golden_range_ops, skein_model::CellVersion::V0_10, skein_model::RangeOp);

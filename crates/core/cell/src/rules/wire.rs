@@ -5,9 +5,8 @@
 //! and returns a [`WireError`] if the input is malformed.
 //!
 //! ```text
-//! Group        | group: u64 le | from store: u64 le | to store: u64 le | message of the Raft group |
-//! Relay        JSON that the HTTP server defines
-//! Catalog      defined by the crate skein-catalog
+//! Group        | group: u64 le | from store: u64 le | to store: u64 le | message of the Raft group
+//! | Relay        JSON that the HTTP server defines Catalog      defined by the crate skein-catalog
 //! Apps         defined by the crate skein-apps
 //!
 //!              request, in postcard           response, in postcard
@@ -20,7 +19,7 @@
 //! ReadyToLead  (RaftGroupId, u64)             bool
 //! ```
 
-use crate::rules::api::{TxOutcome, TxStatus};
+use crate::rules::api::TxStatus;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -29,12 +28,12 @@ use skein_api::status::ReplicaStatus;
 use skein_cohort::change_log::{ChangeLogChunk, ChangeLogScope};
 use skein_cohort::two_phase::{Begin, TxRequest, TxState};
 use skein_cohort::{
-    Changes, ChangesAt, CutRequest, CutResponse, ExportStart, ExportedRows, MemoryWrite, Outcome,
-    RequestError, Watched,
+    Changes, ChangesAt, CutRequest, CutResponse, ExportStart, ExportedRows, MemoryWrite, RequestError,
+    Watched,
 };
 use skein_model::{
-    HostId, Order, RaftGroupId, Slice, StoreId, TableId, Transaction, TxClock, TxId, Value, VersionInfo,
-    Window, binary,
+    HostId, Order, RaftGroupId, Slice, StoreId, TableId, Transaction, TxClock, TxId, TxOutcome, Value,
+    VersionInfo, Window, binary,
 };
 use skein_storage::rows::{ScanPosition, ScanRow, ScanSpec};
 use skein_transport::Failure;
@@ -253,7 +252,7 @@ pub(crate) enum RowRequest {
         /// The request.
         question: TxRequest,
         /// The outcome to record, if the request decides the transaction.
-        outcome: Outcome,
+        outcome: TxOutcome,
         /// See [`TxQuery::about`](skein_cohort::two_phase::TxQuery::about).
         about: u32,
     },

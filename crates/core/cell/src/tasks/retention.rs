@@ -9,7 +9,6 @@ use crate::peer::drives::Drive;
 use crate::peer::handle::Cell;
 use crate::peer::jobs::JobReport;
 use crate::peer::state::PeerState;
-use crate::rules::api::TxOutcome;
 use crate::rules::table_events::DroppedTable;
 use crate::tasks::runner::{Job, JobResult, Next};
 use crate::tasks::transactions;
@@ -22,7 +21,7 @@ use skein_model::planted::{self, Bug};
 use skein_model::system_tables::{
     BULK_DELETIONS, DROPPED_TABLES, GEO_PROGRESS, INDEX_STATES, REPLICATED_TOMBSTONES,
 };
-use skein_model::{RaftGroupId, Retain, TableEvent, TableId, TxClock, TxId, row_hash};
+use skein_model::{RaftGroupId, Retain, TableEvent, TableId, TxClock, TxId, TxOutcome, row_hash};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;

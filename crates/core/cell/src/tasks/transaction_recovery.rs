@@ -19,10 +19,10 @@ use futures_util::FutureExt;
 use futures_util::future::join_all;
 use skein_cohort::coordinator::{Conclusion, conclude};
 use skein_cohort::two_phase::{TxRequest, TxState};
-use skein_cohort::{Cohort, Outcome, RequestError, Undecided};
+use skein_cohort::{Cohort, RequestError, Undecided};
 use skein_model::limits::SKEW_MAX_MICROS;
 use skein_model::probe::{self, Probe};
-use skein_model::{RaftGroupId, Retain, TxClock, TxId, row_hash};
+use skein_model::{RaftGroupId, Retain, TxClock, TxId, TxOutcome, row_hash};
 use std::collections::BTreeSet;
 use std::sync::Weak;
 use std::time::Duration;
@@ -181,8 +181,8 @@ impl PeerState {
         let anchor = place_of(self, &routes, id.anchor())?;
         let case = PendingTx { id, fingerprint: 0, attempt: 0, anchor };
         match case.ask(self, &case.anchor, id.anchor(), TxRequest::OUTCOME, deadline).await? {
-            TxState::Decided(Outcome::Committed(time)) => Ok(Some(TxStatus::Committed(time))),
-            TxState::Decided(Outcome::Refused(_) | Outcome::Aborted) => self.aborted(id).map(Some),
+            TxState::Decided(TxOutcome::Committed(time)) => Ok(Some(TxStatus::Committed(time))),
+            TxState::Decided(TxOutcome::Refused(_) | TxOutcome::Aborted) => self.aborted(id).map(Some),
             // Fails if the record may have been removed.
             _ => self.aborted(id).map(|_| None),
         }
@@ -204,8 +204,8 @@ impl PeerState {
             // outcome.
             let (attempt, fingerprint, participants, division) =
                 match case.ask(self, &case.anchor, id.anchor(), question, deadline).await? {
-                    TxState::Decided(Outcome::Committed(time)) => return Ok(TxStatus::Committed(time)),
-                    TxState::Decided(Outcome::Refused(_) | Outcome::Aborted) => return self.aborted(id),
+                    TxState::Decided(TxOutcome::Committed(time)) => return Ok(TxStatus::Committed(time)),
+                    TxState::Decided(TxOutcome::Refused(_) | TxOutcome::Aborted) => return self.aborted(id),
                     TxState::Staged { attempt, fingerprint, participants, division } => {
                         (attempt, fingerprint, participants, division)
                     }
@@ -258,7 +258,7 @@ impl PendingTx<'_> {
             id: self.id.clone(),
             fingerprint: self.fingerprint,
             question,
-            outcome: Outcome::Aborted,
+            outcome: TxOutcome::Aborted,
             about,
         };
         match peer.router.ask(place, request, None, deadline, None).await? {
@@ -358,8 +358,8 @@ impl PendingTx<'_> {
 /// Interprets the anchor's response about the attempt.
 fn found(state: &TxState) -> AnchorRecord {
     match state {
-        TxState::Decided(Outcome::Committed(time)) => AnchorRecord::Committed(*time),
-        TxState::Decided(Outcome::Refused(_) | Outcome::Aborted) | TxState::GivenUp(_) => {
+        TxState::Decided(TxOutcome::Committed(time)) => AnchorRecord::Committed(*time),
+        TxState::Decided(TxOutcome::Refused(_) | TxOutcome::Aborted) | TxState::GivenUp(_) => {
             AnchorRecord::Nothing
         }
         TxState::Prepared { .. }

@@ -4,7 +4,6 @@
 use crate::peer::routing::router::unexpected;
 use crate::peer::routing::routes::{Place, Routes};
 use crate::peer::state::PeerState;
-use crate::rules::api::TxOutcome;
 use crate::rules::wire::{RowRequest, RowResponse};
 use futures_util::StreamExt;
 use futures_util::future::{BoxFuture, join_all};
@@ -12,11 +11,11 @@ use futures_util::stream::FuturesUnordered;
 use skein_catalog::geo::state::Admission;
 use skein_cohort::coordinator::{Coordinator, End, NextStep, Send, Site, SiteReply, knows_outcome};
 use skein_cohort::two_phase::{Begin, Stage, TxRequest, TxState};
-use skein_cohort::{Outcome, RequestError, fingerprint};
+use skein_cohort::{RequestError, fingerprint};
 use skein_model::failpoint::{self, Step};
 use skein_model::index::Unreserved;
 use skein_model::probe::{self, Probe};
-use skein_model::{Backoff, RaftGroupId, Transaction, TxClock, TxId, locked, row_hash};
+use skein_model::{Backoff, RaftGroupId, RowOp, Transaction, TxClock, TxId, TxOutcome, locked, row_hash};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -104,14 +103,15 @@ impl Plan {
         let anchor = routes.place_at(tx.id.anchor())?;
         // Sort the cohorts by group ID so that all transactions use the same order. Atlas positions
         // are unsuitable because they can change.
-        let mut ops: BTreeMap<RaftGroupId, (Place, Vec<u32>)> =
+        let mut ops: BTreeMap<RaftGroupId, (Place, Vec<(u32, RowOp)>)> =
             BTreeMap::from([(anchor.group, (anchor.clone(), Vec::new()))]);
         for (at, op) in tx.ops.iter().enumerate() {
-            let place = routes.place_at(row_hash(op.table, &op.key))?;
-            ops.entry(place.group).or_insert_with(|| (place, Vec::new())).1.push(at as u32);
+            for (place, op) in routes.divide(op)? {
+                ops.entry(place.group).or_insert_with(|| (place, Vec::new())).1.push((at as u32, op));
+            }
         }
-        let participant = |(place, ops): (Place, Vec<u32>)| {
-            let participant: Vec<_> = ops.iter().map(|at| tx.ops[*at as usize].clone()).collect();
+        let participant = |(place, ops): (Place, Vec<(u32, RowOp)>)| {
+            let (ops, participant): (Vec<u32>, Vec<RowOp>) = ops.into_iter().unzip();
             let about = participant.first().map_or(tx.id.anchor(), |op| row_hash(op.table, &op.key));
             Participant { place: peer.router.near(place), ops, tx: tx.with_ops(participant), about }
         };
@@ -149,7 +149,7 @@ impl Plan {
     }
 
     /// The request, and the position of the cohort that receives it.
-    fn request(&self, send: Send, ending: Option<&Outcome>) -> (usize, RowRequest) {
+    fn request(&self, send: Send, ending: Option<&TxOutcome>) -> (usize, RowRequest) {
         match send {
             Send::Begin { to, attempt, stage, prepare, patient } => {
                 let participant = &self.participants[to];
@@ -164,16 +164,16 @@ impl Plan {
                 (to, RowRequest::Begin { begin, timeout: timeout.min(Duration::from_secs(3600)) })
             }
             Send::GiveUp { to, attempt } => {
-                (to, self.ask(to, TxRequest::Settle { attempt, commit: None }, Outcome::Aborted))
+                (to, self.ask(to, TxRequest::Settle { attempt, commit: None }, TxOutcome::Aborted))
             }
             Send::Decide { to } => {
                 let question = TxRequest::Decide { owner: Some(self.owner) };
-                (to, self.ask(to, question, ending.cloned().unwrap_or(Outcome::Aborted)))
+                (to, self.ask(to, question, ending.cloned().unwrap_or(TxOutcome::Aborted)))
             }
         }
     }
 
-    fn ask(&self, to: usize, question: TxRequest, outcome: Outcome) -> RowRequest {
+    fn ask(&self, to: usize, question: TxRequest, outcome: TxOutcome) -> RowRequest {
         // Address the anchor by the ID. Its rows may have moved to another cohort, whose response
         // would say nothing about the anchor's record.
         let about = if to == self.anchor { self.id.anchor() } else { self.participants[to].about };
@@ -196,7 +196,7 @@ impl Plan {
         self: &Arc<Plan>,
         peer: &Arc<PeerState>,
         send: Send,
-        ending: Option<&Outcome>,
+        ending: Option<&TxOutcome>,
         deadline: Instant,
     ) -> BoxFuture<'static, Answer> {
         let (to, request) = self.request(send, ending);
@@ -340,8 +340,13 @@ async fn coordinate(
 /// Asks the anchor to abandon one of this coordinator's attempts, so that its locks do not delay
 /// the cohorts that are taking over the rows. Returns the outcome if the transaction has already
 /// been decided.
-async fn call_off(peer: &Arc<PeerState>, plan: &Arc<Plan>, attempt: u32, until: Instant) -> Option<Outcome> {
-    let request = plan.ask(plan.anchor, TxRequest::Settle { attempt, commit: None }, Outcome::Aborted);
+async fn call_off(
+    peer: &Arc<PeerState>,
+    plan: &Arc<Plan>,
+    attempt: u32,
+    until: Instant,
+) -> Option<TxOutcome> {
+    let request = plan.ask(plan.anchor, TxRequest::Settle { attempt, commit: None }, TxOutcome::Aborted);
     match peer.router.ask(&plan.participants[plan.anchor].place, request, None, until, None).await {
         Ok(RowResponse::TxState(TxState::Decided(outcome))) => Some(outcome),
         Ok(RowResponse::TxState(TxState::GivenUp(_))) => {
@@ -356,7 +361,7 @@ async fn call_off(peer: &Arc<PeerState>, plan: &Arc<Plan>, attempt: u32, until: 
 /// Asks the anchor to reject the first attempt permanently, unless it is staged, in which case
 /// another coordinator may rely on its locks. Returns whether the attempt was abandoned.
 async fn prevent_first_attempt(peer: &PeerState, plan: &Plan, until: Instant) -> bool {
-    let request = plan.ask(plan.anchor, TxRequest::Staged { attempt: 1, prevent: true }, Outcome::Aborted);
+    let request = plan.ask(plan.anchor, TxRequest::Staged { attempt: 1, prevent: true }, TxOutcome::Aborted);
     let response = peer.router.ask(&plan.participants[plan.anchor].place, request, None, until, None);
     matches!(response.await, Ok(RowResponse::TxState(TxState::GivenUp(_))))
 }
@@ -378,7 +383,7 @@ async fn follow(
     let anchor = &plan.participants[plan.anchor].place;
     loop {
         let question = TxRequest::Staged { attempt: u32::MAX, prevent: false };
-        let request = plan.ask(plan.anchor, question, Outcome::Aborted);
+        let request = plan.ask(plan.anchor, question, TxOutcome::Aborted);
         match peer.router.ask(anchor, request, None, until, None).await {
             Ok(RowResponse::TxState(TxState::Decided(outcome))) => {
                 return NextStep::End(End::Decided(outcome));
@@ -421,10 +426,10 @@ async fn finish(
             Ok(TxOutcome::Committed(time))
         }
         End::Decided(outcome) => {
-            if !matches!(outcome, Outcome::Committed(_)) {
+            if !matches!(outcome, TxOutcome::Committed(_)) {
                 give_up_later(peer, plan, attempt);
             }
-            Ok(outcome.into())
+            Ok(outcome)
         }
         End::Failed(error) => {
             give_up_later(peer, plan, attempt);
@@ -477,7 +482,7 @@ fn give_up_later(peer: &Arc<PeerState>, plan: &Arc<Plan>, attempt: u32) {
     tokio::spawn(async move {
         let deadline = Instant::now() + SETTLE_WITHIN;
         let notices = plan.participants.iter().enumerate().map(|(at, participant)| {
-            let request = plan.ask(at, TxRequest::Settle { attempt, commit: None }, Outcome::Aborted);
+            let request = plan.ask(at, TxRequest::Settle { attempt, commit: None }, TxOutcome::Aborted);
             let (peer, anchor) = (&peer, plan.anchor);
             async move {
                 if at != anchor && !participant.ops.is_empty() {
@@ -523,11 +528,11 @@ pub(crate) async fn settle_all(peer: &PeerState, settle: &Settle, deadline: Inst
         id: settle.id.clone(),
         fingerprint: settle.fingerprint,
         question: question.clone(),
-        outcome: Outcome::Aborted,
+        outcome: TxOutcome::Aborted,
         about,
     };
     let recorded = router.ask(&settle.anchor, request(settle.id.anchor()), None, deadline, None).await;
-    let committed = TxState::Decided(Outcome::Committed(settle.time));
+    let committed = TxState::Decided(TxOutcome::Committed(settle.time));
     if !matches!(recorded, Ok(RowResponse::TxState(state)) if state == committed) {
         return false;
     }
@@ -578,11 +583,11 @@ mod tests {
             admission: Admission::Allowed,
             unreserved: Mutex::default(),
         };
-        let route = |to| match plan.ask(to, TxRequest::Settle { attempt: 1, commit: None }, Outcome::Aborted)
-        {
-            RowRequest::TxQuery { about, .. } => about,
-            other => panic!("{other:?} is not a query"),
-        };
+        let route =
+            |to| match plan.ask(to, TxRequest::Settle { attempt: 1, commit: None }, TxOutcome::Aborted) {
+                RowRequest::TxQuery { about, .. } => about,
+                other => panic!("{other:?} is not a query"),
+            };
         assert_eq!((route(0), route(1)), (id.anchor(), 20));
     }
 }

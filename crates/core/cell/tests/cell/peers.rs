@@ -344,6 +344,7 @@ impl Peers {
             keeps_ttl: false,
             origin: None,
             fence: 0,
+            attached: Vec::new(),
         };
         let ops: Vec<RowOp> = keys.iter().map(op).collect();
         Transaction { id: cell.draw_tx_id(&ops), id_from_client: false, condition: None, author: None, ops }

@@ -47,6 +47,7 @@ fn writer(number: usize, cell: Cell, stop: Arc<AtomicBool>, count: Arc<AtomicU64
                 keeps_ttl: false,
                 origin: None,
                 fence: 0,
+                attached: Vec::new(),
             };
             let ops: Vec<RowOp> = keys.iter().map(op).collect();
             let id = cell.draw_tx_id(&ops);

@@ -12,6 +12,8 @@ use tokio::time::Instant;
 
 /// How often a leader advances the closed timestamp while a watcher is waiting for changes.
 const CLOSE_EVERY: Duration = Duration::from_millis(100);
+/// How long a watcher waits for the tombstones of a range deletion before it reads the history.
+const DELETION_AWAITED_MICROS: u64 = 1_000_000;
 
 impl Cohort {
     /// Subscribes to a slice's events as this replica applies them, starting now. Also returns a
@@ -60,6 +62,21 @@ impl Cohort {
             self.answers_for(watched.slice)?;
             let closed = self.closed();
             let rows = shared.rows();
+            // The rows of a pending range operation are not in the buffer yet.
+            let pending = rows.pending_ranges();
+            let next_range = pending.iter().find(|range| {
+                (at.whole().next()..=closed).contains(&range.time)
+                    && range.op.action.changes_rows()
+                    && range.op.touches(watched.table, &watched.key, watched.end.as_deref())
+                    && range.op.slice.both(watched.slice).is_some()
+            });
+            if let Some(range) = next_range
+                && range.op.action.deletes()
+                && range.time.0 + DELETION_AWAITED_MICROS < closed.0
+            {
+                return Ok(Changes::Forgotten { floor: range.time });
+            }
+            let closed = next_range.map_or(closed, |range| range.time.prev());
             if closed < at.whole() {
                 // This replica lags behind the others, so it returns no changes.
             } else {

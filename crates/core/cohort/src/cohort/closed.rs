@@ -1,11 +1,11 @@
 //! Closed timestamps and follower reads: the leader closes timestamps, and any replica serves reads
 //! at them.
 
-use super::{Cohort, Read, read_chunk};
+use super::{Cohort, read_chunk, read_reply};
 use crate::rules::closed::Closed;
 use crate::rules::error::RequestError;
-use skein_model::{TableId, TxClock, locked, row_hash};
-use skein_storage::rows::{ChunkBudget, Rows, ScanPosition, ScanRow, ScanSpec};
+use skein_model::{ReadReply, TableId, TxClock, locked, row_hash};
+use skein_storage::rows::{ChunkBudget, Rows, RowsError, ScanPosition, ScanRow, ScanSpec};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
@@ -114,19 +114,28 @@ impl Cohort {
     ///
     /// Returns [`RequestError::Gone`] if `at` precedes the retained history, or
     /// [`RequestError::Damaged`] if the replica is corrupt.
-    pub fn read_closed(&self, table: TableId, key: &[u8], at: TxClock) -> Result<Option<Read>, RequestError> {
+    pub fn read_closed(
+        &self,
+        table: TableId,
+        key: &[u8],
+        at: TxClock,
+    ) -> Result<Option<ReadReply>, RequestError> {
         if self.check_owned(|owned| owned.has(row_hash(table, key))).is_err() {
             return Ok(None);
         }
         let Some(rows) = self.rows_closed_at(at) else { return Ok(None) };
-        let version = rows.read(table, key, at).map_err(|e| self.rows_error(e))?;
+        let version = match rows.read(table, key, at) {
+            // The leader waits for the operation.
+            Err(RowsError::RangePending { .. }) => return Ok(None),
+            version => version.map_err(|e| self.rows_error(e))?,
+        };
         // A local ownership check is sufficient. A timestamp that was closed before the slice was
         // frozen for export stays valid, and a replica that knows a later closed timestamp has also
         // applied the freeze.
         if self.check_owned(|owned| owned.has(row_hash(table, key))).is_err() {
             return Ok(None);
         }
-        Ok(Some(Read::found(at, version)))
+        Ok(Some(read_reply(at, version)))
     }
 
     /// Like [`Cohort::scan_chunk`], but reads at a closed timestamp, on either a leader or a
@@ -144,7 +153,11 @@ impl Cohort {
         if self.answers_for(slice).is_err() {
             return Ok(None);
         }
-        let Some(rows) = self.rows_closed_at(spec.window.until) else { return Ok(None) };
+        let Some(rows) =
+            self.rows_closed_at(spec.window.until).filter(|rows| !rows.delays_scan(&spec, &from))
+        else {
+            return Ok(None);
+        };
         let chunk = read_chunk(&self.inner.shared, rows, Arc::new(spec), from, budget).await?;
         Ok(self.answers_for(slice).is_ok().then_some(chunk))
     }

@@ -7,7 +7,7 @@ use crate::rules::cut::{CutRequest, CutResponse, wait_before_raise};
 use crate::rules::error::RequestError;
 use crate::rules::lock_table::AppliedLocks;
 use skein_model::{Slice, TxClock, TxId};
-use skein_storage::rows::TxOutcome;
+use skein_storage::rows::StoredOutcome;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -130,7 +130,7 @@ impl Cohort {
             self.wait_for_locks(|locks| is_open(locks, &id), deadline).await?;
             let record = shared.rows().tx(&id).map_err(|error| self.rows_error(error))?;
             let ended = record.map(|record| record.outcome);
-            if matches!(ended, Some(TxOutcome::Committed(time)) if at < time) {
+            if matches!(ended, Some(StoredOutcome::Committed(time)) if at < time) {
                 return Ok(false);
             }
         }

@@ -233,9 +233,11 @@ impl Cohort {
         }
         let (now, rows) = self.read_time(At::Present, deadline).await?;
         // Keep `settled` below the earliest prepare timestamp, because an undecided transaction may
-        // still commit at or after that timestamp.
+        // still commit at or after that timestamp. A pending range operation also writes in the
+        // past.
         let undecided = shared.locks().earliest();
-        let settled = undecided.map_or(now, |earliest| now.min(earliest.prev()));
+        let pending = rows.pending_ranges().iter().next().map(|range| range.time);
+        let settled = undecided.into_iter().chain(pending).map(TxClock::prev).fold(now, TxClock::min);
         let meta = rows.meta();
         let own = meta.horizons.tables.iter().map(|(table, time)| (Some(*table), *time));
         let mut horizons: Vec<_> = own.collect();

@@ -10,19 +10,19 @@
 //! reserved afterwards, and the lookup is repeated if that takes a wait.
 
 use super::Cohort;
-use super::writes::{check_not_forgotten, latest_possible};
-use crate::leader::sequencer::{Changed, Fired, Indexed, Latest, Observed, depends_on_rows};
+use super::writes::{check_not_forgotten, condition_of, latest_possible};
+use crate::leader::sequencer::{Changed, Fired, Indexed, Latest, Observed, ObservedRange, depends_on_rows};
 use crate::replica::shared::Leadership;
 use crate::rules::error::RequestError;
 use skein_model::memory::{MemoryBudget, WRITTEN_ROW_BYTES};
 use skein_model::planted::{self, Bug};
-use skein_model::system_tables::MARKERS;
+use skein_model::system_tables::{MARKERS, RANGES};
 use skein_model::{
-    Budget, CellVersion, Cost, Expect, Marker, Origin, OverBudget, RaftGroupId, RowOp, TableState,
-    Transaction, TxClock, TxId, WriteOp, locked,
+    Budget, CellVersion, Cost, Expect, Marker, Origin, OverBudget, RaftGroupId, RangeAction, RangeOp, RowOp,
+    TableState, Transaction, TxClock, TxId, WriteOp, locked,
 };
 use skein_storage::blocking;
-use skein_storage::rows::Rows;
+use skein_storage::rows::{HoldError, Rows};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -37,6 +37,9 @@ const ROW_WORK: usize = 512;
 const COPY_PARTS: usize = 1024;
 /// The number of index rows and events that a transaction may add without a reservation.
 const ADDED_ROWS_FREE: usize = 16;
+/// How far ahead a hold searches for rows that expire. If the transaction's timestamp turns out to
+/// be later, the lookup is repeated with twice the margin.
+const EXPIRY_MARGIN_MICROS: u64 = 50_000;
 /// The smallest request memory for which a pool is sized, in bytes.
 const REQUEST_BYTES_MIN: usize = 64 << 20;
 
@@ -179,6 +182,8 @@ pub(super) struct Allowance {
     /// The index of the operation that exhausted the largest budget, recorded so that the lookup is
     /// not run again.
     over_budget: Option<u32>,
+    /// The number of earlier lookups.
+    repeats: u32,
 }
 
 impl Allowance {
@@ -197,8 +202,8 @@ pub(super) struct LookUpRequest<'a> {
 }
 
 impl Cohort {
-    /// Fills in `observed`. Returns false if the lookup had to wait for memory instead. The caller
-    /// must then retry with the same allowance, because `observed` may be stale.
+    /// Fills in `observed`. Returns false if the lookup had to wait for memory or for a range
+    /// operation instead. The caller must then retry with the same allowance.
     pub(super) async fn look_up(
         &self,
         leadership: &Leadership,
@@ -207,6 +212,10 @@ impl Cohort {
         observed: &mut Observed,
         deadline: Instant,
     ) -> Result<bool, RequestError> {
+        let pending = request.rows.pending_ranges();
+        if !pending.is_empty() && !self.make_way(request, pending, deadline).await? {
+            return Ok(false);
+        }
         let mut looked_up = self.look_up_inline(request, allowance, observed);
         if let Ok(false) = looked_up {
             looked_up = Box::pin(self.look_up_slowly(request, allowance, observed, deadline)).await;
@@ -214,6 +223,7 @@ impl Cohort {
         if matches!(looked_up, Ok(true)) && !(observed.indexed.is_empty() && observed.fired.is_empty()) {
             looked_up = Box::pin(self.reserve_added_rows(request, allowance, observed, deadline)).await;
         }
+        allowance.repeats += 1;
         match looked_up {
             // Confirm leadership before returning the rejection, because a deposed leader may have
             // read stale rows.
@@ -273,7 +283,7 @@ impl Cohort {
             observed.over_budget = allowance.over_budget;
             return Ok(allowance.over_budget.is_some());
         }
-        LookUp::new(self, request, Cost::INLINE).run(observed)?;
+        LookUp::new(self, request, Cost::INLINE, allowance.repeats).run(observed)?;
         allowance.tier = usize::from(observed.over_budget.is_some());
         Ok(allowance.tier == 0)
     }
@@ -306,10 +316,11 @@ impl Cohort {
             let _running = self.inner.shared.lookups.begin(observed.sequence);
             let (cohort, rows, tx) = (self.clone(), rows.clone(), tx.clone());
             let (mut fresh, memory) = (std::mem::take(observed), allowance.memory.take());
+            let repeats = allowance.repeats;
             // The memory stays reserved until the work is done, even if the caller is gone.
             let done = blocking(move || {
                 let mut look_up =
-                    LookUp::new(&cohort, LookUpRequest { rows: &rows, tx: &tx, attempt }, limit);
+                    LookUp::new(&cohort, LookUpRequest { rows: &rows, tx: &tx, attempt }, limit, repeats);
                 look_up.unlimited = limits_only_patches.then(|| Budget::new(Cost::UNLIMITED));
                 look_up.run(&mut fresh).map(|used| (fresh, used, memory))
             });
@@ -349,7 +360,21 @@ pub(super) fn unfinished(error: skein_storage::Unfinished) -> RequestError {
 /// expired row or applying a write replicated from another cell, must not be rejected as too
 /// expensive.
 fn is_of_client(op: &RowOp) -> bool {
-    !op.table.is_reserved() && Origin::is_local(op.origin) && !matches!(op.expect[..], [Expect::Expired(_)])
+    !op.table.is_reserved()
+        && op.backdated().is_none()
+        && Origin::is_local(op.origin)
+        && !matches!(op.expect[..], [Expect::Expired(_)])
+}
+
+/// Rejects a write that an outdated configuration of its replication group has admitted.
+fn check_fence(op: &RowOp, state: &TableState) -> Result<(), RequestError> {
+    let is_fenced = op.fence < state.fence() && op.op.writes() && !planted::is(Bug::IgnoredFence);
+    if is_fenced { Err(RequestError::Fenced) } else { Ok(()) }
+}
+
+/// The timestamp of the last truncation or range deletion that can precede an operation.
+fn state_before(op: &RowOp) -> TxClock {
+    op.backdated().map_or(TxClock::MAX, TxClock::prev)
 }
 
 /// The reason that a lookup ended early.
@@ -379,11 +404,13 @@ struct LookUp<'a> {
     unlimited: Option<Budget>,
     /// The position of the current operation.
     position: usize,
+    /// See [`Allowance::repeats`].
+    repeats: u32,
 }
 
 impl<'a> LookUp<'a> {
-    fn new(cohort: &'a Cohort, request: LookUpRequest<'a>, limit: Cost) -> LookUp<'a> {
-        LookUp { cohort, request, budget: Budget::new(limit), unlimited: None, position: 0 }
+    fn new(cohort: &'a Cohort, request: LookUpRequest<'a>, limit: Cost, repeats: u32) -> LookUp<'a> {
+        LookUp { cohort, request, budget: Budget::new(limit), unlimited: None, position: 0, repeats }
     }
 
     /// Fills `observed`, and returns the cost.
@@ -405,12 +432,18 @@ impl<'a> LookUp<'a> {
         let (mut changed_rows, mut index_bytes) = (BTreeMap::new(), 0);
         for (position, op) in tx.ops.iter().enumerate() {
             self.position = position;
+            if let Some(range) = op.range() {
+                self.look_up_range(op, range, observed)?;
+                continue;
+            }
             let indexed = self.consult_table(op, observed)?;
             if indexed.is_none() && !matches!(op.op, WriteOp::Change(_)) {
                 continue;
             }
             // The timestamp and the value must come from the same version.
-            let stored = rows.newest(op.table, &op.key).map_err(|e| self.cohort.rows_error(e))?;
+            let stored = rows
+                .newest_as_of(op.table, &op.key, state_before(op))
+                .map_err(|e| self.cohort.rows_error(e))?;
             let old = stored.as_ref().and_then(|version| version.value.as_ref());
             let ttl = stored.as_ref().and_then(|version| version.info.absolute_ttl(version.time));
             let ends = ttl.map(|ttl| ttl.deadline);
@@ -462,12 +495,11 @@ impl<'a> LookUp<'a> {
         let rows = self.request.rows;
         let state = match Marker::of(op.table, &op.key) {
             Some(marker) => rows.table_state(marker.table),
+            None if op.backdated().is_some() => rows.table_state(op.table),
             None => rows.usable_table(op.table, TxClock::MAX).map_err(RequestError::from)?,
         };
         let Some(state) = state else { return Ok(None) };
-        if op.fence < state.fence() && op.op.writes() && !planted::is(Bug::IgnoredFence) {
-            return Err(RequestError::Fenced.into());
-        }
+        check_fence(op, &state)?;
         if op.table == MARKERS {
             return Ok(None);
         }
@@ -478,12 +510,41 @@ impl<'a> LookUp<'a> {
         Ok((op.op.writes() && !state.config().indexes.is_empty()).then_some(state))
     }
 
+    /// Checks a range operation against its table's state, and looks up the changes since its
+    /// condition timestamp.
+    fn look_up_range(
+        &mut self,
+        op: &RowOp,
+        range: RangeOp,
+        observed: &mut Observed,
+    ) -> Result<(), LookUpError> {
+        let LookUpRequest { rows, tx, .. } = self.request;
+        if matches!(range.action, RangeAction::Finish(_)) {
+            return Ok(());
+        }
+        if let Some(state) = rows.usable_table(range.table, TxClock::MAX).map_err(RequestError::from)? {
+            check_fence(op, &state)?;
+        }
+        let Some(since) = condition_of(op, tx.condition) else { return Ok(()) };
+        let until = TxClock(self.cohort.now().max(since).0 + (EXPIRY_MARGIN_MICROS << self.repeats.min(8)));
+        let held = rows.check_hold(&range, since, until, &mut self.budget).map_err(|error| match error {
+            HoldError::OverBudget(_) => LookUpError::OverBudget,
+            HoldError::Rows(error) => self.cohort.rows_error(error).into(),
+        })?;
+        observed.ranges.insert(self.position, ObservedRange { op: range, since, held });
+        Ok(())
+    }
+
     /// Looks up the latest version of a row when the value is not needed.
     fn latest(&mut self, op: &RowOp) -> Result<Latest, LookUpError> {
         let LookUpRequest { rows, tx, .. } = self.request;
+        if op.table == RANGES {
+            return Ok(Latest::default());
+        }
         let is_replicated = !Origin::is_local(op.origin);
-        let (latest, bytes) =
-            rows.latest_with_size(op.table, &op.key, is_replicated).map_err(|e| self.cohort.rows_error(e))?;
+        let (latest, bytes) = rows
+            .latest_with_size(op.table, &op.key, state_before(op), is_replicated)
+            .map_err(|e| self.cohort.rows_error(e))?;
         self.charge_row(bytes)?;
         let mut time = latest_possible(rows, latest.time, latest.live, op, tx.condition);
         // A tombstone that is retained for other cells takes part in conflict resolution, and makes

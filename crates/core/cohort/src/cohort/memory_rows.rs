@@ -2,14 +2,14 @@
 //! log entries.
 
 use super::look_up::unfinished;
-use super::{Cohort, Read};
+use super::{Cohort, read_reply};
 use crate::leader::memory_tables::{Epoch, MemoryTables, MemoryWrite};
 use crate::leader::proposer::Rise;
 use crate::replica::shared::Leadership;
-use crate::rules::entry::Outcome;
 use crate::rules::error::RequestError;
 use skein_model::{
-    Budget, Cost, OverBudget, Patch, PatchFault, Refusal, TableId, TxClock, Value, locked, row_hash,
+    Budget, Cost, OverBudget, Patch, PatchFault, ReadReply, Refusal, TableId, TxClock, TxOutcome, Value,
+    locked, row_hash,
 };
 use skein_storage::blocking;
 use std::sync::Mutex;
@@ -23,7 +23,7 @@ impl Cohort {
         table: TableId,
         key: &[u8],
         deadline: Instant,
-    ) -> Result<Read, RequestError> {
+    ) -> Result<ReadReply, RequestError> {
         let now = self.lead_row(table, key, deadline).await?;
         let mut tables = locked(tables);
         let (_, epoch) = self.epoch(table)?;
@@ -34,7 +34,7 @@ impl Cohort {
             tables.extend_ttl(table, key, self.now());
             version = tables.read(epoch, table, key, now);
         }
-        Ok(Read::found(now.max(version.time), Some(version)))
+        Ok(read_reply(now.max(version.time), Some(version)))
     }
 
     /// Writes an in-memory row. For a patch, also returns the resulting value.
@@ -43,7 +43,7 @@ impl Cohort {
         tables: &Mutex<MemoryTables>,
         write: &MemoryWrite,
         deadline: Instant,
-    ) -> Result<(Outcome, Option<Value>), RequestError> {
+    ) -> Result<(TxOutcome, Option<Value>), RequestError> {
         let shared = &self.inner.shared;
         let after = write.condition.unwrap_or_default();
         // The input value and result of a patch that was too slow to compute under the lock.
@@ -90,7 +90,7 @@ impl Cohort {
                         }
                         (Err(OverBudget), ..) => {
                             let refusal = Refusal::Change { op: 0, why: PatchFault::TooMuchWork };
-                            return Ok((Outcome::Refused(refusal), None));
+                            return Ok((TxOutcome::Refused(refusal), None));
                         }
                     }
                 }

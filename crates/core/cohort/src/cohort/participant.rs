@@ -17,7 +17,6 @@ use crate::cohort::look_up::{Allowance, LookUpRequest};
 use crate::cohort::{At, Cohort, has_all};
 use crate::leader::proposer::Command;
 use crate::replica::shared::{Leadership, Reply};
-use crate::rules::entry::Outcome;
 use crate::rules::error::RequestError;
 use crate::rules::lock_table::{AppliedLocks, PreparedTx};
 use crate::rules::ownership::OwnedSlices;
@@ -25,8 +24,8 @@ use crate::rules::recorded::recorded;
 use crate::rules::two_phase::{Begin, TxQuery, TxRequest, TxState};
 use skein_model::planted::{self, Bug};
 use skein_model::probe::{self, Probe};
-use skein_model::{TableId, TxClock, TxId};
-use skein_storage::rows::{Rows, TxOutcome};
+use skein_model::{TableId, TxClock, TxId, TxOutcome};
+use skein_storage::rows::{Rows, StoredOutcome};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
@@ -49,7 +48,7 @@ pub struct Undecided {
 /// The stored record of a transaction.
 enum Recorded {
     /// The transaction's outcome.
-    Outcome(Outcome),
+    Outcome(TxOutcome),
     /// The attempts up to this number have been abandoned; zero if there is no record.
     GivenUp(u32),
 }
@@ -142,10 +141,10 @@ impl Cohort {
     /// # Errors
     ///
     /// [`RequestError::Unknown`] for a multi-cohort transaction that is in progress.
-    pub async fn tx_status(&self, id: TxId, deadline: Instant) -> Result<Outcome, RequestError> {
+    pub async fn tx_status(&self, id: TxId, deadline: Instant) -> Result<TxOutcome, RequestError> {
         let question = TxRequest::Decide { owner: None };
         let about = id.anchor();
-        let asked = TxQuery { id: id.clone(), fingerprint: 0, question, outcome: Outcome::Aborted, about };
+        let asked = TxQuery { id: id.clone(), fingerprint: 0, question, outcome: TxOutcome::Aborted, about };
         match self.ask(asked, deadline).await? {
             TxState::Decided(outcome) => Ok(outcome),
             other => Err(RequestError::Unknown {
@@ -278,7 +277,7 @@ impl Cohort {
         let Some(record) = rows.tx(id).map_err(|e| self.rows_error(e))? else {
             return Ok(Recorded::GivenUp(0));
         };
-        if let TxOutcome::GivenUp { attempt } = record.outcome {
+        if let StoredOutcome::GivenUp { attempt } = record.outcome {
             return Ok(Recorded::GivenUp(attempt));
         }
         Ok(recorded(id, record, fingerprint)?.map_or(Recorded::GivenUp(0), Recorded::Outcome))

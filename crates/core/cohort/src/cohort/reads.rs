@@ -1,15 +1,15 @@
 //! Point reads, and the timestamps at which a cohort may be read.
 
-use super::{At, Cohort, Read};
+use super::{At, Cohort, read_reply};
 use crate::cohort::participant::LOOK;
 use crate::leader::proposer::{Rise, reads_alone};
 use crate::replica::shared::Leadership;
 use crate::rules::clock::{ReadAt, Wait};
 use crate::rules::error::RequestError;
 use skein_model::planted::{self, Bug};
-use skein_model::{TableId, TxClock, row_hash};
+use skein_model::{ReadReply, TableId, TxClock, row_hash};
 use skein_raft::GroupError;
-use skein_storage::rows::Rows;
+use skein_storage::rows::{Rows, RowsError, Version};
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -33,17 +33,27 @@ impl Cohort {
         key: &[u8],
         at: Option<TxClock>,
         deadline: Instant,
-    ) -> Result<Read, RequestError> {
+    ) -> Result<ReadReply, RequestError> {
         let began = Instant::now();
         loop {
             self.check_opened(|owned| owned.has(row_hash(table, key)))?;
             let (read_time, rows) = self.row_time(table, key, at, deadline).await?;
-            let found = rows.read(table, key, read_time).map_err(|e| self.rows_error(e));
+            let found = rows.read(table, key, read_time);
+            let is_pending = |found: &Result<Option<Version>, RowsError>| {
+                matches!(found, Err(RowsError::RangePending { .. }))
+            };
+            if is_pending(&found) {
+                let is_delayed = |rows: &Rows| is_pending(&rows.read(table, key, read_time));
+                if Box::pin(self.await_ranges(is_delayed, began + (deadline - began) / 2)).await? {
+                    continue;
+                }
+            }
+            let found = found.map_err(|e| self.rows_error(e));
             // Check ownership after the read. While this replica is the leader, another cohort can
             // own the row only after this replica has recorded the loss of ownership.
             self.check_owned(|owned| owned.has(row_hash(table, key)))?;
             return match found {
-                Ok(version) => Ok(Read::found(read_time, version)),
+                Ok(version) => Ok(read_reply(read_time, version)),
                 // The read timestamp has fallen outside the retained history, so retry with a new
                 // one. The timestamp was either current when the read began, or the latest one
                 // available while the cohort cannot write.

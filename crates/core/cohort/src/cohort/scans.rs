@@ -80,14 +80,25 @@ impl Cohort {
             end: options.end,
             keys_only: options.keys_only,
         };
-        Ok(Scan {
-            rows,
-            shared,
-            spec: Arc::new(spec),
-            next: Some(ScanPosition { key: options.key, time: options.time }),
-            until,
-            _pin: pin,
-        })
+        let start = ScanPosition { key: options.key, time: options.time };
+        self.await_scannable(&spec, &start, deadline).await?;
+        Ok(Scan { rows, shared, spec: Arc::new(spec), next: Some(start), until, _pin: pin })
+    }
+
+    /// Waits for the range operations that delay a scan, for half of the time until `deadline`.
+    /// After that, reading reports the cause.
+    async fn await_scannable(
+        &self,
+        spec: &ScanSpec,
+        from: &ScanPosition,
+        deadline: Instant,
+    ) -> Result<(), RequestError> {
+        if self.rows().delays_scan(spec, from) {
+            let now = Instant::now();
+            Box::pin(self.await_ranges(|rows| rows.delays_scan(spec, from), now + (deadline - now) / 2))
+                .await?;
+        }
+        Ok(())
     }
 
     /// Promises a read timestamp: `at`, or the current time. Every write at or before that
@@ -170,6 +181,7 @@ impl Cohort {
         // Read the locks before the store, so that no table is missed: a transaction releases its
         // locks only after its writes have reached the store.
         let mut tables: Vec<TableId> = self.inner.shared.locks().written_tables().collect();
+        tables.extend(rows.pending_ranges().iter().map(|range| range.op.table));
         tables.extend(rows.chunks_tables());
         let listed = rows.clone();
         tables.extend(in_turn(&self.inner.shared, move || listed.table_ids()).await?);
@@ -228,6 +240,7 @@ impl Cohort {
         if planted::is(Bug::TornScan) {
             spec.window.until = until;
         }
+        self.await_scannable(&spec, &from, deadline).await?;
         let own = rows.has_own_horizon(spec.table);
         let pinned = self.inner.shared.pins.pin(spec.table, until, rows.horizon(spec.table), own);
         let pin = pinned.map_err(|oldest| RequestError::Gone { oldest })?;

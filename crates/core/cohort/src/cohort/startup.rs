@@ -173,6 +173,7 @@ impl Cohort {
             waiting_max,
             queue_max,
             relocating,
+            own_transactions: 0.into(),
             throttle,
         };
         Ok(Cohort { inner: Arc::new(inner) })

@@ -4,13 +4,12 @@ use super::look_up::{Allowance, LookUpRequest};
 use super::{Cohort, Submitted, has_all};
 use crate::leader::proposer::{CancelState, Command, Request, Rise, WaitedFor};
 use crate::replica::shared::{Leadership, Reply};
-use crate::rules::entry::Outcome;
 use crate::rules::error::RequestError;
 use crate::rules::ownership::OwnedSlices;
 use crate::rules::recorded::{fingerprint, recorded};
 use skein_model::memory::LARGE_WRITE_BYTES;
 use skein_model::planted::{self, Bug};
-use skein_model::{Expect, Precedes, Refusal, Retain, RowOp, TableId, Transaction, TxClock, TxId};
+use skein_model::{Expect, Precedes, Refusal, Retain, RowOp, TableId, Transaction, TxClock, TxId, TxOutcome};
 use skein_storage::rows::Rows;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -29,11 +28,11 @@ impl Cohort {
         tx: Transaction,
         again: bool,
         deadline: Instant,
-    ) -> Result<Outcome, RequestError> {
+    ) -> Result<TxOutcome, RequestError> {
         let fingerprint = if tx.id_from_client { fingerprint(&tx) } else { 0 };
         // A transaction that holds a unique-key reservation for too long is aborted. Treat it as a
         // retry, so that it checks for a recorded abort.
-        let reserves = |op: &RowOp| op.expect.iter().any(|it| matches!(it, Expect::Reserved(_)));
+        let reserves = |op: &RowOp| op.reservations().next().is_some();
         let mut again = again || tx.ops.iter().any(reserves);
         let (mut first, mut allowance) = (None, Allowance::default());
         let (bytes, mut copies) = (tx.value_bytes(), None);
@@ -68,7 +67,7 @@ impl Cohort {
             match self.answer(submitted, deadline, &tx.id).await? {
                 // The rejection was not written to the log, so confirm leadership to prove that the
                 // decision was based on the latest row versions.
-                Reply::Done(outcome @ Outcome::Refused(_)) if !recorded_always => {
+                Reply::Done(outcome @ TxOutcome::Refused(_)) if !recorded_always => {
                     self.confirm(&leadership, deadline).await?;
                     return Ok(outcome);
                 }
@@ -97,20 +96,20 @@ impl Cohort {
     pub(crate) async fn wait_visible(
         &self,
         leadership: &Leadership,
-        outcome: &Outcome,
+        outcome: &TxOutcome,
         id: &TxId,
         deadline: Instant,
     ) -> Result<(), RequestError> {
         let outstanding = {
             let leader_state = self.inner.shared.leader_state();
             let time = match outcome {
-                Outcome::Committed(time) | Outcome::Refused(Refusal::Stale { latest: time, .. }) => *time,
+                TxOutcome::Committed(time) | TxOutcome::Refused(Refusal::Stale { latest: time, .. }) => *time,
                 // The rejection does not include the conflicting row's timestamp, so use the latest
                 // exposed timestamp as an upper bound.
-                Outcome::Refused(Refusal::Collision { .. } | Refusal::Change { .. }) => {
+                TxOutcome::Refused(Refusal::Collision { .. } | Refusal::Change { .. }) => {
                     self.inner.shared.max_exposed_time()
                 }
-                Outcome::Aborted => return Ok(()),
+                TxOutcome::Aborted => return Ok(()),
             };
             leader_state.clock.outstanding_at(time)
         };
@@ -307,23 +306,14 @@ pub(super) fn latest_possible(
     // Treat a tombstone at or before the horizon as missing, as readers do, whether or not
     // compaction has removed it.
     let found = if !live && found <= rows.horizon(op.table) { TxClock::ZERO } else { found };
-    let not_after = |expect: &Expect| match expect {
-        Expect::NotAfter(time) => Some(*time),
-        Expect::Live
-        | Expect::Absent
-        | Expect::VersionIn(_)
-        | Expect::VersionNotIn(_)
-        | Expect::Reserved(_)
-        | Expect::StandsFor(_)
-        | Expect::CausedBy(_)
-        | Expect::NoTriggers
-        | Expect::Upkeep
-        | Expect::NotBefore(_)
-        | Expect::Expired(_)
-        | Expect::Precedes(_) => None,
-    };
-    match condition.or_else(|| op.expect.iter().find_map(not_after)) {
+    match condition.or_else(|| condition_of(op, None)) {
         Some(seen) if found == TxClock::ZERO && seen != TxClock::ZERO => rows.horizon(op.table),
         _ => found,
     }
+}
+
+/// The timestamp after which an operation's row or range must not have changed, if there is one.
+pub(super) fn condition_of(op: &RowOp, of_transaction: Option<TxClock>) -> Option<TxClock> {
+    let not_after = |expect: &Expect| if let Expect::NotAfter(time) = expect { Some(*time) } else { None };
+    op.expect.iter().filter_map(not_after).chain(of_transaction).min()
 }

@@ -4,14 +4,14 @@
 //! that a table's size limit applies to the whole peer.
 
 use crate::leader::sequencer::Latest;
-use crate::rules::entry::Outcome;
 use crate::rules::error::RequestError;
 use bytes::Bytes;
 use lru::LruCache;
 use serde::{Deserialize, Serialize};
 use skein_model::access::UserNumber;
 use skein_model::{
-    Patch, PatchFault, RaftGroupId, Refusal, RowOp, TableId, TxClock, TxId, Value, VersionInfo, WriteOp,
+    Patch, PatchFault, RaftGroupId, Refusal, RowOp, TableId, TxClock, TxId, TxOutcome, Value, VersionInfo,
+    WriteOp,
 };
 use skein_storage::rows::Version;
 use std::collections::BTreeMap;
@@ -38,7 +38,7 @@ pub struct MemoryWrite {
 }
 
 /// The outcome of a write, and the result of its patch.
-type Written = (Outcome, Option<Value>);
+type Written = (TxOutcome, Option<Value>);
 
 /// A committed write that its client may retry.
 struct Recorded {
@@ -181,7 +181,7 @@ impl MemoryTables {
     ) -> Result<Written, RequestError> {
         let MemoryWrite { op, condition, author, size, .. } = write;
         let refused = |refusal| {
-            Ok((if op.or_skip { Outcome::Committed(time) } else { Outcome::Refused(refusal) }, None))
+            Ok((if op.or_skip { TxOutcome::Committed(time) } else { TxOutcome::Refused(refusal) }, None))
         };
         let before = self.read(epoch, op.table, &op.key, time.prev());
         let latest = Latest { time: before.time, live: before.value.is_some(), ..Latest::default() };
@@ -193,7 +193,7 @@ impl MemoryTables {
         }
         let ttl = Latest { ttl: before.info.absolute_ttl(before.time), ..latest }.next_ttl(op, time);
         let (value, changed) = match &op.op {
-            WriteOp::Hold => return Ok((Outcome::Committed(time), None)),
+            WriteOp::Hold => return Ok((TxOutcome::Committed(time), None)),
             WriteOp::Delete => (None, None),
             WriteOp::Create(value) | WriteOp::Update(value) => (Some(value.clone()), None),
             WriteOp::Change(patch) => match apply(patch, before.value) {
@@ -223,7 +223,7 @@ impl MemoryTables {
         let table = self.table(op.table);
         table.rows.put(op.key[..].into(), (epoch, version));
         table.bytes += bytes;
-        Ok((Outcome::Committed(time), changed))
+        Ok((TxOutcome::Committed(time), changed))
     }
 }
 
@@ -277,7 +277,7 @@ mod tests {
         }
         assert_eq!(["a", "b", "c", "d"].map(|key| has(&mut tables, EPOCH, key)), [true, false, true, true]);
         let late = MemoryWrite { condition: Some(TxClock(10)), ..put(1, "b") };
-        let stale = Outcome::Refused(Refusal::Stale { op: 0, latest: TxClock(11) });
+        let stale = TxOutcome::Refused(Refusal::Stale { op: 0, latest: TxClock(11) });
         assert_eq!(tables.write(EPOCH, &late, TxClock(20), no_change), Ok((stale, None)));
         // Rows are evicted from the largest table when the combined limit is reached.
         tables.write(EPOCH, &put(2, "x"), TxClock(21), no_change).unwrap();

@@ -11,7 +11,7 @@
 //! they are applied, so a request with an older lookup must repeat the lookup. Large entries are
 //! evicted as soon as no request needs them.
 
-use crate::rules::entry::{EntryBuilder, EntryLeadership, Outcome, Write};
+use crate::rules::entry::{EntryBuilder, EntryLeadership, Write};
 use crate::rules::lock_table::{LockTable, shrink_if_sparse};
 use crate::rules::ownership::Ownership;
 use crate::rules::two_phase::TxState;
@@ -23,8 +23,8 @@ use skein_model::index::Unreserved;
 use skein_model::planted::{self, Bug};
 use skein_model::system_tables::MARKERS;
 use skein_model::{
-    Budget, Cost, OverBudget, Patch, PatchFault, Refusal, RowOp, Slice, TableId, Transaction, Ttl, TxClock,
-    TxId, Value, VersionInfo, WriteOp,
+    Budget, Cost, OverBudget, Patch, PatchFault, RangeAction, RangeOp, Refusal, RowOp, Slice, TableId,
+    Transaction, Ttl, TxClock, TxId, TxOutcome, Value, VersionInfo, WriteOp,
 };
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -32,6 +32,7 @@ mod indexes;
 mod latest;
 mod locks;
 mod ownership;
+mod ranges;
 mod triggers;
 mod ttl;
 
@@ -39,6 +40,7 @@ pub use indexes::Indexed;
 pub use latest::Latest;
 pub use locks::{INTENTS_BYTES_MAX, INTENTS_MAX};
 pub use ownership::OwnershipCommand;
+pub use ranges::ObservedRange;
 pub use triggers::Fired;
 
 /// The number of applied entries whose writes the sequencer remembers.
@@ -67,6 +69,8 @@ pub struct Observed {
     /// The positions of replicated writes that had already been received as of `sequence`. If such
     /// a duplicate loses to another version, nothing is recorded.
     pub repeated: BTreeSet<usize>,
+    /// The ranges that have a condition, keyed by operation position.
+    pub ranges: BTreeMap<usize, ObservedRange>,
 }
 
 impl Observed {
@@ -135,7 +139,7 @@ pub enum Verdict {
     /// The transaction is decided. The outcome is valid once entry `sequence` is applied.
     Decided {
         /// The outcome to return.
-        outcome: Outcome,
+        outcome: TxOutcome,
         /// The entry that contains the decision.
         sequence: u64,
     },
@@ -190,7 +194,10 @@ pub enum Verdict {
 pub fn depends_on_rows(tx: &Transaction) -> bool {
     tx.condition.is_some()
         || tx.ops.iter().any(|op| {
-            matches!(op.op, WriteOp::Create(_) | WriteOp::Change(_)) || !op.expect.is_empty() || op.keeps_ttl
+            matches!(op.op, WriteOp::Create(_) | WriteOp::Change(_))
+                || !op.expect.is_empty()
+                || op.keeps_ttl
+                || op.backdated().is_some()
         })
 }
 
@@ -202,7 +209,7 @@ pub fn has_changes(tx: &Transaction) -> bool {
 /// The latest proposed state of a transaction.
 #[derive(Debug, Clone)]
 enum ProposedState {
-    Decided(Outcome),
+    Decided(TxOutcome),
     /// The attempts up to this number have been abandoned.
     GivenUp(u32),
     /// The transaction is in [`Sequencer::locks`].
@@ -221,6 +228,8 @@ struct ProposedTx {
 struct Proposed {
     sequence: u64,
     rows: Vec<(TableId, Bytes)>,
+    /// The index entries that single-cohort transactions add, with their timestamps.
+    index_entries: Vec<(TableId, Bytes, TxClock)>,
     transactions: Vec<TxId>,
     /// The approximate size of the cached state.
     bytes: usize,
@@ -236,9 +245,11 @@ pub struct Sequencer {
     applied: u64,
     /// Cached state up to and including this entry has been evicted.
     forgotten: u64,
-    /// The last entry that contains a table event. Lookups made before that entry was applied must
-    /// be repeated.
+    /// The last entry that contains a table event or writes a range. Lookups made before that entry
+    /// was applied must be repeated.
     table_event: u64,
+    /// The last entry that writes a range.
+    range_write: u64,
     rows: HashMap<(TableId, Bytes), ProposedRow>,
     /// The results of recent patches, so that the next patch to the same row need not wait for the
     /// store.
@@ -282,6 +293,7 @@ impl Sequencer {
             applied: before,
             forgotten: before,
             table_event: 0,
+            range_write: 0,
             rows: HashMap::new(),
             values: ProposedValues::default(),
             index_keys: HashMap::new(),
@@ -400,12 +412,15 @@ impl Sequencer {
         }
         let sequence = self.sequence;
         let mut issue = |after| issue(sequence, after);
-        let planned = if depends { self.plan(&mut issue, tx, observed, true) } else { Ok(Plan::default()) };
+        let backdated = tx.ops.first().and_then(RowOp::backdated);
+        let mut timestamp = |after| backdated.unwrap_or_else(|| issue(after));
+        let planned =
+            if depends { self.plan(&mut timestamp, tx, observed, true) } else { Ok(Plan::default()) };
         let mut plan = match planned {
             Ok(plan) => plan,
             Err(Stop::Look(verdict)) => return verdict,
             Err(Stop::Refused { refusal, newest_entry }) => {
-                let outcome = Outcome::Refused(refusal);
+                let outcome = TxOutcome::Refused(refusal);
                 if !recorded {
                     // The rejection is not logged, but the response must wait until the versions
                     // that caused it are applied.
@@ -414,11 +429,15 @@ impl Sequencer {
                 return self.record(&tx.id, fingerprint, outcome);
             }
         };
-        let time = plan.time.unwrap_or_else(|| issue(plan.after.max(tx.condition.unwrap_or_default())));
-        plan.add_events(tx, observed, time);
+        let time = plan.time.unwrap_or_else(|| timestamp(plan.after.max(tx.condition.unwrap_or_default())));
+        if backdated.is_none() {
+            plan.add_events(tx, observed, time);
+        } else if !observed.fired.is_empty() {
+            self.decide_late_events(tx, observed, &plan, issue(time));
+        }
         plan.stamp_events(tx, time);
         let Plan { skipped, values, added, mut index_keys, kept_ttls, .. } = plan;
-        let outcome = Outcome::Committed(time);
+        let outcome = TxOutcome::Committed(time);
         let written = || {
             let (ops, skipped) = (tx.ops.iter().enumerate(), &skipped);
             ops.filter(move |(position, op)| op.op.writes() && !skipped.contains(position))
@@ -428,6 +447,9 @@ impl Sequencer {
         builder.decision(&tx.id, fingerprint, &outcome, writes + added.len());
         for Write { table, key, value, info } in &added {
             builder.write(*table, key, value.as_ref(), info);
+            if table.is_index() && value.is_some() {
+                proposed.index_entries.push((*table, key.clone(), time));
+            }
         }
         let mut rows = Vec::with_capacity(writes);
         for (position, op) in written() {
@@ -461,6 +483,11 @@ impl Sequencer {
     fn remember(&mut self, row: (TableId, Bytes), latest: Latest, computed: Option<&Value>) {
         if row.0 == MARKERS {
             self.table_event = self.sequence;
+        } else if let Some(range) = RangeOp::of(row.0, &row.1) {
+            if !matches!(range.action, RangeAction::Finish(_)) {
+                (self.table_event, self.range_write) = (self.sequence, self.sequence);
+            }
+            return;
         }
         // Discard the row's cached value and index keys, even if they were computed for the same
         // entry.
@@ -516,7 +543,7 @@ impl Sequencer {
         (builder, proposed)
     }
 
-    fn record(&mut self, id: &TxId, fingerprint: u64, outcome: Outcome) -> Verdict {
+    fn record(&mut self, id: &TxId, fingerprint: u64, outcome: TxOutcome) -> Verdict {
         let sequence = self.sequence;
         let (builder, proposed) = self.open();
         builder.decision(id, fingerprint, &outcome, 0);
@@ -530,7 +557,7 @@ impl Sequencer {
     fn known(&self, id: &TxId, fingerprint: u64, same_content: bool) -> Option<Verdict> {
         let known = self.transactions.get(id)?;
         let ProposedState::Decided(outcome) = &known.fate else { return None };
-        if same_content && *outcome != Outcome::Aborted && known.fingerprint != fingerprint {
+        if same_content && *outcome != TxOutcome::Aborted && known.fingerprint != fingerprint {
             return Some(Verdict::IdReused { sequence: known.sequence });
         }
         Some(Verdict::Decided { outcome: outcome.clone(), sequence: known.sequence })
@@ -539,6 +566,9 @@ impl Sequencer {
     /// Returns the latest version of an operation's row, and the entry that proposed it (0 if the
     /// version came from the lookup).
     fn latest(&self, position: usize, op: &RowOp, observed: &Observed) -> (Latest, u64) {
+        if let Some(range) = observed.ranges.get(&position) {
+            return self.latest_in_range(range, observed.sequence);
+        }
         let stored = observed.rows.get(position).copied().unwrap_or_default();
         match self.rows.get(&(op.table, op.key.clone())) {
             Some(row) if observed.sequence < row.sequence => (row.latest.following(stored), row.sequence),
@@ -564,8 +594,12 @@ impl Sequencer {
         }
         let mut judged = self.judge(tx, observed, TxClock::ZERO);
         let mut time = None;
-        if judged.ends {
+        let checked_until = observed.ranges.values().filter_map(|range| range.held.checked_until).min();
+        if judged.ends || checked_until.is_some() {
             let at = issue(judged.latest.max(tx.condition.unwrap_or_default()));
+            if checked_until.is_some_and(|until| until < at) {
+                return Err(Stop::Look(Verdict::Reread));
+            }
             judged = self.judge(tx, observed, at);
             time = Some(at);
         }
@@ -608,6 +642,17 @@ impl Sequencer {
             judged.ends |= stored.ttl.is_some();
             let latest = stored.at(at);
             judged.latest = judged.latest.max(latest.time);
+            if let Some(range) = observed.ranges.get(&position) {
+                // A later commit must not precede the state that this transaction has read.
+                judged.latest = judged.latest.max(range.since);
+            }
+            if let Some(time) = op.backdated() {
+                // The row already has this version, or one from the same transaction.
+                if time <= stored.time {
+                    judged.skipped.insert(position);
+                }
+                continue;
+            }
             // Commit after the replicated write's origin timestamp, so that a later client write to
             // the row supersedes the replicated write in every cell.
             if let Some(origin) = op.origin.filter(|_| !planted::is(Bug::ClockNotRaised)) {
@@ -724,13 +769,21 @@ impl KeptTtls {
 impl Plan {
     /// Adds an event for each trigger that the transaction fires.
     fn add_events(&mut self, tx: &Transaction, observed: &Observed, time: TxClock) {
+        if !observed.fired.is_empty() {
+            let events = self.events(tx, observed, time);
+            self.added.extend(events);
+        }
+    }
+
+    /// The events of the triggers that the transaction fires, due at `time`.
+    fn events(&self, tx: &Transaction, observed: &Observed, time: TxClock) -> Vec<Write> {
         let (skipped, values) = (&self.skipped, &self.values);
         let written = |position: usize| match &tx.ops[position].op {
             _ if skipped.contains(&position) => None,
             WriteOp::Create(value) | WriteOp::Update(value) => Some(Some(value)),
             _ => Some(values.get(&position)),
         };
-        self.added.extend(triggers::events(&observed.fired, &tx.ops, time, written));
+        triggers::events(&observed.fired, &tx.ops, time, written).collect()
     }
 
     /// Replaces each operation that writes to a placeholder event key with an event that is due at

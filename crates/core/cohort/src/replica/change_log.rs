@@ -27,9 +27,9 @@ use bytes::{BufMut, Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
 use skein_model::limits::TX_ID_DIGITS_MAX;
 use skein_model::probe::{self, Probe};
-use skein_model::system_tables::MARKERS;
+use skein_model::system_tables::{MARKERS, RANGES};
 use skein_model::{RaftGroupId, Slice, TxClock, TxId, locked};
-use skein_storage::rows::{ExtractPosition, Rows, TtlExtension, TxOutcome, TxRecord};
+use skein_storage::rows::{ExtractPosition, Rows, StoredOutcome, TtlExtension, TxRecord};
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -101,7 +101,9 @@ pub fn decode_items(bytes: Bytes) -> Result<Vec<Item>, EntryError> {
 }
 
 fn encode_versions(slice: Slice, time: TxClock, writes: &[Write]) -> Option<Bytes> {
-    let own = || writes.iter().filter(|write| slice.contains(write.table, &write.key));
+    // A range operation is finished before its slice moves, so only its effects are needed.
+    let own =
+        || writes.iter().filter(|write| write.table != RANGES && slice.contains(write.table, &write.key));
     let count = own().count();
     if count == 0 {
         return None;
@@ -479,7 +481,7 @@ impl ChangeLog {
     /// Filters transaction records by the same rule as row extraction.
     fn record(&mut self, id: &TxId, record: &TxRecord) {
         let anchor = id.anchor();
-        let for_rows = !self.of.of.has(anchor) || matches!(record.outcome, TxOutcome::GivenUp { .. });
+        let for_rows = !self.of.of.has(anchor) || matches!(record.outcome, StoredOutcome::GivenUp { .. });
         if for_rows || self.of.slice.has(anchor) {
             self.push(encode_record(id, record));
         }
@@ -513,7 +515,7 @@ mod tests {
     }
 
     fn record(time: u64) -> TxRecord {
-        let outcome = TxOutcome::Committed(TxClock(time));
+        let outcome = StoredOutcome::Committed(TxClock(time));
         TxRecord { outcome, fingerprint: 3, decided_at: TxClock(time) }
     }
 
@@ -621,7 +623,7 @@ mod tests {
         let (here, there) = (change_logs.begin(of(0, 1), None, now), change_logs.begin(elsewhere, None, now));
         let id = (0..=255u8).map(|n| TxId::from_be_bytes(&[n])).find(|id| id.anchor() & 3 == 2).unwrap();
         change_logs.recorded(&id, &record(5));
-        let outcome = TxOutcome::GivenUp { attempt: 2 };
+        let outcome = StoredOutcome::GivenUp { attempt: 2 };
         let odd = (0..=255u8).map(|n| TxId::from_be_bytes(&[n])).find(|id| id.anchor() & 3 == 3).unwrap();
         change_logs.recorded(&odd, &TxRecord { outcome, ..record(6) });
         change_logs.recorded(&odd, &record(7));

@@ -2,17 +2,19 @@
 
 use crate::replica::recent::Recent;
 use crate::replica::shared::Shared;
-use crate::rules::entry::{self, Decision, EntryError, Intent, Outcome, Predecessor, WriteEntry};
+use crate::rules::entry::{self, Decision, EntryError, Intent, Predecessor, WriteEntry};
 use crate::rules::error::RequestError;
 use crate::rules::lock_table::PreparedTx;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
+use skein_model::system_tables::RANGES;
 use skein_model::version::next;
-use skein_model::{RaftGroupId, Refusal, TxClock, TxId, VersionGate, locked};
+use skein_model::{RaftGroupId, Refusal, TxClock, TxId, TxOutcome, VersionGate, locked};
 use skein_raft::{Machine, MachineError, RestsOn, position_at};
 use skein_storage::drives::Drives;
 use skein_storage::engine::Engine;
 use skein_storage::rows::{
-    Changes, Commit, Export, ExportPosition, Import, ImportError, Rows, RowsError, TxOutcome, TxRecord, Write,
+    Changes, Commit, Export, ExportPosition, Import, ImportError, Rows, RowsError, StoredOutcome, TxRecord,
+    Write,
 };
 use skein_storage::{Urgency, blocking, blocking_here, in_background};
 use std::sync::{Arc, Mutex};
@@ -144,6 +146,7 @@ impl RowsMachine {
             self.shared.raise_exposed(changes.ceiling.unwrap_or_default());
             locked(&self.shared.recent).forget();
         }
+        let ranges_before = rows.pending_ranges();
         rows.apply(changes).map_err(machine_error)?;
         // Publish a freeze before notifying any component, so that a change log created
         // concurrently sees either the published freeze or the notification. A newly opened slice
@@ -155,7 +158,7 @@ impl RowsMachine {
         let commits = || {
             let decided =
                 joined.counting().flat_map(|entry| &entry.decisions).filter_map(|it| match it.outcome {
-                    Outcome::Committed(time) => Some((time, &it.writes[..])),
+                    TxOutcome::Committed(time) => Some((time, &it.writes[..])),
                     _ => None,
                 });
             steps.committed.iter().map(|(held, time)| (*time, &held.writes[..])).chain(decided)
@@ -194,6 +197,9 @@ impl RowsMachine {
         // Unblock readers of the written rows now that new reads are ordered after the write.
         self.shared.intents_changed(ended);
         self.shared.notify_closed();
+        if rows.pending_ranges() != ranges_before {
+            self.shared.range_applied.notify_one();
+        }
         Ok(joined.count)
     }
 }
@@ -232,8 +238,9 @@ impl Joined {
                     }
                 })?;
                 // Apply an entry with ownership steps in its own batch, because imported rows are
-                // merged with the stored state after the previous entry.
-                let alone = !entry.ownership_steps.is_empty();
+                // merged with the stored state after the previous entry. The end of a range
+                // operation must also follow its rows, which watchers have to find first.
+                let alone = !entry.ownership_steps.is_empty() || entry.decisions.iter().any(writes_range);
                 if joined.count != 0 && alone {
                     break;
                 }
@@ -255,6 +262,10 @@ impl Joined {
     fn counting(&self) -> impl Iterator<Item = &WriteEntry> {
         self.entries.iter().filter(|(_, counts)| *counts).map(|(entry, _)| entry)
     }
+}
+
+fn writes_range(decision: &Decision) -> bool {
+    decision.writes.first().is_some_and(|write| write.table == RANGES)
 }
 
 /// The log position up to which entries have been applied to these rows.
@@ -301,7 +312,7 @@ fn record_changes(shared: &Shared, joined: &Joined, steps: &EndedSteps, change: 
     let change_logs = &shared.change_logs;
     let of_steps = steps.committed.iter().map(|(held, time)| {
         let record = TxRecord {
-            outcome: TxOutcome::Committed(*time),
+            outcome: StoredOutcome::Committed(*time),
             fingerprint: held.fingerprint,
             decided_at: *time,
         };
@@ -315,7 +326,7 @@ fn record_changes(shared: &Shared, joined: &Joined, steps: &EndedSteps, change: 
     steps.given_up.iter().for_each(|(id, record)| change_logs.recorded(id, record));
     for (id, record, writes) in ended {
         match record.outcome {
-            TxOutcome::Committed(time) => change_logs.committed(id, &record, time, writes),
+            StoredOutcome::Committed(time) => change_logs.committed(id, &record, time, writes),
             _ => change_logs.recorded(id, &record),
         }
     }
@@ -351,7 +362,7 @@ fn written(write: &entry::Write) -> Write<'_> {
 fn decide<'a>(changes: &mut Changes<'a>, decision: &'a Decision, ceiling: TxClock) {
     let record = record_of(decision, ceiling);
     match record.outcome {
-        TxOutcome::Committed(time) => {
+        StoredOutcome::Committed(time) => {
             changes.commits.push(commit_of(&decision.id, decision.fingerprint, time, &decision.writes));
         }
         _ => changes.records.push((&decision.id, record)),
@@ -361,11 +372,11 @@ fn decide<'a>(changes: &mut Changes<'a>, decision: &'a Decision, ceiling: TxCloc
 /// Builds the transaction record for a decision. `ceiling` is the ceiling of the containing entry.
 fn record_of(decision: &Decision, ceiling: TxClock) -> TxRecord {
     let (outcome, decided_at) = match decision.outcome {
-        Outcome::Committed(time) => (TxOutcome::Committed(time), time),
-        Outcome::Refused(Refusal::Collision { op }) => (TxOutcome::Collision { op }, ceiling),
-        Outcome::Refused(Refusal::Stale { op, latest }) => (TxOutcome::Stale { op, latest }, ceiling),
-        Outcome::Refused(Refusal::Change { op, why }) => (TxOutcome::Unchanged { op, why }, ceiling),
-        Outcome::Aborted => (TxOutcome::Aborted, ceiling),
+        TxOutcome::Committed(time) => (StoredOutcome::Committed(time), time),
+        TxOutcome::Refused(Refusal::Collision { op }) => (StoredOutcome::Collision { op }, ceiling),
+        TxOutcome::Refused(Refusal::Stale { op, latest }) => (StoredOutcome::Stale { op, latest }, ceiling),
+        TxOutcome::Refused(Refusal::Change { op, why }) => (StoredOutcome::Unchanged { op, why }, ceiling),
+        TxOutcome::Aborted => (StoredOutcome::Aborted, ceiling),
     };
     TxRecord { outcome, fingerprint: decision.fingerprint, decided_at }
 }

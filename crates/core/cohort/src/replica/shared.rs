@@ -34,13 +34,12 @@ use crate::replica::recent::Recent;
 use crate::replica::write_pause::WritePause;
 use crate::rules::clock::CohortClock;
 use crate::rules::closed::ClosedTime;
-use crate::rules::entry::Outcome;
 use crate::rules::error::RequestError;
 use crate::rules::lock_table::{AppliedLocks, PreparedTx};
 use crate::rules::ownership::{OwnedSlices, Ownership};
 use crate::rules::two_phase::TxState;
 use skein_model::planted::{self, Bug};
-use skein_model::{TxClock, TxId, VersionGate, locked};
+use skein_model::{TxClock, TxId, TxOutcome, VersionGate, locked};
 use skein_raft::ReplicaAddr;
 use skein_storage::rows::{Rows, RowsError};
 use std::collections::VecDeque;
@@ -64,7 +63,7 @@ pub type WallClock = std::sync::Arc<dyn Fn() -> u64 + Send + Sync>;
 #[derive(Debug)]
 pub(crate) enum Reply {
     /// The transaction is durably decided.
-    Done(Outcome),
+    Done(TxOutcome),
     /// The durable state of a multi-cohort transaction.
     Stands(TxState),
     /// A different transaction with the same ID is durable.
@@ -175,6 +174,8 @@ pub(crate) struct Shared {
     /// Recently written rows, for watchers. Lock order: acquire `closed` before this lock.
     pub(crate) recent: Mutex<Recent>,
     pub(crate) arrivals: Arrivals,
+    /// Notified when a range operation is applied.
+    pub(crate) range_applied: Arc<Notify>,
     /// Notified when the closed timestamp may have advanced.
     pub(crate) closed_watch: watch::Sender<()>,
     /// The cohort's ownership according to the applied entries.
@@ -237,6 +238,7 @@ impl Shared {
             closed: Mutex::default(),
             recent: Mutex::default(),
             arrivals: Arrivals::default(),
+            range_applied: Arc::default(),
             closed_watch: watch::channel(()).0,
             ownership: Mutex::default(),
             owned: Mutex::default(),

@@ -22,9 +22,8 @@
 //! [`crate::two_phase`] explains how replies are interpreted, and why two clients never receive
 //! different outcomes.
 
-use crate::Outcome;
 use crate::two_phase::TxState;
-use skein_model::{Refusal, TxClock};
+use skein_model::{Refusal, TxClock, TxOutcome};
 
 /// After this many attempts the transaction is aborted.
 const ATTEMPTS_MAX: u32 = 64;
@@ -116,7 +115,7 @@ pub enum End<E> {
         time: TxClock,
     },
     /// The anchor has recorded this outcome.
-    Decided(Outcome),
+    Decided(TxOutcome),
     /// The anchor has recorded that the transaction is aborted, because of this error.
     Failed(E),
     /// A different transaction is using the ID, so this one did not commit. The anchor has recorded
@@ -138,7 +137,7 @@ enum Phase<E> {
     Ordered(usize),
     /// The anchor records an outcome.
     Deciding {
-        outcome: Outcome,
+        outcome: TxOutcome,
         because: Option<E>,
     },
     Over,
@@ -178,7 +177,7 @@ impl<E: Clone + PartialEq> Coordinator<E> {
     }
 
     /// The outcome that the anchor is asked to record.
-    pub fn ending(&self) -> Option<&Outcome> {
+    pub fn ending(&self) -> Option<&TxOutcome> {
         match &self.phase {
             Phase::Deciding { outcome, .. } => Some(outcome),
             _ => None,
@@ -235,7 +234,7 @@ impl<E: Clone + PartialEq> Coordinator<E> {
             }
             Phase::Deciding { because, .. } => {
                 let end = match (reply, because.clone()) {
-                    (SiteReply::TxState(TxState::Decided(Outcome::Aborted)), Some(error)) => {
+                    (SiteReply::TxState(TxState::Decided(TxOutcome::Aborted)), Some(error)) => {
                         End::Failed(error)
                     }
                     (SiteReply::TxState(TxState::Decided(outcome)), _) => End::Decided(outcome),
@@ -251,7 +250,7 @@ impl<E: Clone + PartialEq> Coordinator<E> {
     pub fn give_up(&mut self, because: E) -> NextStep<E> {
         match self.phase {
             Phase::Over | Phase::Deciding { .. } => NextStep::Wait,
-            _ => self.decide(Outcome::Aborted, Some(because)),
+            _ => self.decide(TxOutcome::Aborted, Some(because)),
         }
     }
 
@@ -296,10 +295,10 @@ impl<E: Clone + PartialEq> Coordinator<E> {
             _ => None,
         });
         if let Some(error) = failed {
-            return self.decide(Outcome::Aborted, Some(error));
+            return self.decide(TxOutcome::Aborted, Some(error));
         }
         if let Some(refusal) = merged(states()) {
-            return self.decide(Outcome::Refused(refusal), None);
+            return self.decide(TxOutcome::Refused(refusal), None);
         }
         let is_prepared = |reply: &Option<SiteReply<E>>| {
             matches!(reply, Some(SiteReply::TxState(TxState::Prepared { .. })))
@@ -326,7 +325,7 @@ impl<E: Clone + PartialEq> Coordinator<E> {
     fn go_on(&mut self, given_up: u32) -> NextStep<E> {
         self.attempt = given_up.saturating_add(1);
         if ATTEMPTS_MAX < self.attempt {
-            return self.decide(Outcome::Aborted, None);
+            return self.decide(TxOutcome::Aborted, None);
         }
         self.phase = Phase::Staging;
         let (to, attempt) = (self.anchor, self.attempt);
@@ -358,7 +357,7 @@ impl<E: Clone + PartialEq> Coordinator<E> {
         NextStep::Send(vec![Send::Begin { to, attempt, stage: false, prepare: true, patient: true }])
     }
 
-    fn decide(&mut self, outcome: Outcome, because: Option<E>) -> NextStep<E> {
+    fn decide(&mut self, outcome: TxOutcome, because: Option<E>) -> NextStep<E> {
         self.phase = Phase::Deciding { outcome, because };
         NextStep::Send(vec![Send::Decide { to: self.anchor }])
     }
@@ -410,14 +409,14 @@ pub enum Conclusion {
 /// missing reply.
 pub fn conclude(answers: &[Option<TxState>]) -> Conclusion {
     let committed = answers.iter().flatten().find_map(|state| match state {
-        TxState::Decided(Outcome::Committed(time)) => Some(*time),
+        TxState::Decided(TxOutcome::Committed(time)) => Some(*time),
         _ => None,
     });
     if let Some(time) = committed {
         return Conclusion::Committed(time);
     }
     let refuses = |state: &TxState| {
-        matches!(state, TxState::GivenUp(_) | TxState::Decided(Outcome::Refused(_) | Outcome::Aborted))
+        matches!(state, TxState::GivenUp(_) | TxState::Decided(TxOutcome::Refused(_) | TxOutcome::Aborted))
     };
     if answers.iter().flatten().any(refuses) {
         return Conclusion::GivenUp;

@@ -31,9 +31,8 @@
 
 use crate::rules::ownership::OwnershipStep;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use serde::{Deserialize, Serialize};
 use skein_model::limits::{CONTENT_TYPE_BYTES_MAX, STORED_KEY_BYTES_MAX, TX_ID_DIGITS_MAX, VALUE_BYTES_MAX};
-use skein_model::{ContentType, PatchFault, Refusal, TableId, TxClock, TxId, Value, VersionInfo};
+use skein_model::{ContentType, PatchFault, Refusal, TableId, TxClock, TxId, TxOutcome, Value, VersionInfo};
 use skein_storage::rows::{TtlExtension, VersionHeader, put_header};
 
 mod ownership_step;
@@ -47,18 +46,6 @@ pub const ENTRY_VERSION: u8 = 7;
 
 const _: () = assert!(STORED_KEY_BYTES_MAX <= u16::MAX as usize, "a key's length has to fit in 16 bits");
 const _: () = assert!(TX_ID_DIGITS_MAX / 2 <= u16::MAX as usize, "an ID's length has to fit in 16 bits");
-
-/// The outcome of a transaction.
-#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub enum Outcome {
-    /// Committed: every row was written with this timestamp.
-    Committed(TxClock),
-    /// Not written, because the rows did not satisfy the conditions.
-    Refused(Refusal),
-    /// The transaction wrote nothing, because a client or coordinator aborted it before it could
-    /// commit.
-    Aborted,
-}
 
 /// A version that a committed transaction adds to a row.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -81,7 +68,7 @@ pub struct Decision {
     /// A hash of the operations if the client chose the ID; otherwise zero.
     pub fingerprint: u64,
     /// The outcome.
-    pub outcome: Outcome,
+    pub outcome: TxOutcome,
     /// The versions to add; empty unless committed.
     pub writes: Vec<Write>,
 }
@@ -194,7 +181,7 @@ impl EntryBuilder {
     }
 
     /// Starts a decision. Must be followed by exactly `writes` calls to [`EntryBuilder::write`].
-    pub fn decision(&mut self, id: &TxId, fingerprint: u64, outcome: &Outcome, writes: usize) {
+    pub fn decision(&mut self, id: &TxId, fingerprint: u64, outcome: &TxOutcome, writes: usize) {
         let id = id.as_be_bytes();
         self.count += 1;
         self.bytes.reserve(id.len() + 32);
@@ -202,11 +189,11 @@ impl EntryBuilder {
         self.bytes.put_slice(id);
         self.bytes.put_u64_le(fingerprint);
         let (kind, time, op) = match outcome {
-            Outcome::Committed(time) => (0, *time, 0),
-            Outcome::Refused(Refusal::Collision { op }) => (1, TxClock::ZERO, *op),
-            Outcome::Refused(Refusal::Stale { op, latest }) => (2, *latest, *op),
-            Outcome::Aborted => (3, TxClock::ZERO, 0),
-            Outcome::Refused(Refusal::Change { op, why }) => (4, TxClock(why.code()), *op),
+            TxOutcome::Committed(time) => (0, *time, 0),
+            TxOutcome::Refused(Refusal::Collision { op }) => (1, TxClock::ZERO, *op),
+            TxOutcome::Refused(Refusal::Stale { op, latest }) => (2, *latest, *op),
+            TxOutcome::Aborted => (3, TxClock::ZERO, 0),
+            TxOutcome::Refused(Refusal::Change { op, why }) => (4, TxClock(why.code()), *op),
         };
         self.bytes.put_u8(kind);
         self.bytes.put_u64_le(time.0);
@@ -389,18 +376,18 @@ fn decode_decision(r: &mut Reader) -> Result<Decision, EntryError> {
     let time = TxClock(r.u64("time")?);
     let op = r.u32("operation")?;
     let outcome = match kind {
-        0 => Outcome::Committed(time),
-        1 => Outcome::Refused(Refusal::Collision { op }),
-        2 => Outcome::Refused(Refusal::Stale { op, latest: time }),
-        3 => Outcome::Aborted,
+        0 => TxOutcome::Committed(time),
+        1 => TxOutcome::Refused(Refusal::Collision { op }),
+        2 => TxOutcome::Refused(Refusal::Stale { op, latest: time }),
+        3 => TxOutcome::Aborted,
         4 => {
             let why = PatchFault::of_code(time.0).ok_or(EntryError::Malformed { what: "reason" })?;
-            Outcome::Refused(Refusal::Change { op, why })
+            TxOutcome::Refused(Refusal::Change { op, why })
         }
         _ => return Err(EntryError::Malformed { what: "outcome" }),
     };
     let count = r.u32("write count")?;
-    if count != 0 && !matches!(outcome, Outcome::Committed(_)) {
+    if count != 0 && !matches!(outcome, TxOutcome::Committed(_)) {
         return Err(EntryError::Malformed { what: "write count" });
     }
     let mut writes = Vec::with_capacity(r.at_most(count, WRITE_BYTES_MIN));
@@ -506,11 +493,11 @@ mod tests {
                 id: TxId::from_be_bytes(&id),
                 fingerprint,
                 outcome: match kind {
-                    0 => Outcome::Committed(TxClock(time)),
-                    1 => Outcome::Refused(Refusal::Collision { op }),
-                    2 => Outcome::Refused(Refusal::Stale { op, latest: TxClock(time) }),
-                    3 => Outcome::Refused(Refusal::Change { op, why: PatchFault::TestFailed }),
-                    _ => Outcome::Aborted,
+                    0 => TxOutcome::Committed(TxClock(time)),
+                    1 => TxOutcome::Refused(Refusal::Collision { op }),
+                    2 => TxOutcome::Refused(Refusal::Stale { op, latest: TxClock(time) }),
+                    3 => TxOutcome::Refused(Refusal::Change { op, why: PatchFault::TestFailed }),
+                    _ => TxOutcome::Aborted,
                 },
                 writes: if kind == 0 { writes } else { Vec::new() },
             })
@@ -581,9 +568,9 @@ mod tests {
     #[test]
     fn writes_of_a_transaction_that_was_not_committed_are_refused() {
         for outcome in [
-            Outcome::Refused(Refusal::Collision { op: 0 }),
-            Outcome::Refused(Refusal::Stale { op: 0, latest: TxClock(1) }),
-            Outcome::Aborted,
+            TxOutcome::Refused(Refusal::Collision { op: 0 }),
+            TxOutcome::Refused(Refusal::Stale { op: 0, latest: TxClock(1) }),
+            TxOutcome::Aborted,
         ] {
             let mut builder = EntryBuilder::new(LEADERSHIP, 1, 2);
             builder.decision(&TxId::from_be_bytes(&[1]), 0, &outcome, 1);

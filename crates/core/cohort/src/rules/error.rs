@@ -216,6 +216,12 @@ pub enum RequestError {
         /// What the cell is waiting for, and how to resolve the problem.
         detail: String,
     },
+    /// The request needs a later cell version. Nothing was done.
+    #[error("{feature} cannot be used until all peers are upgraded and `skein upgrade finalize` has run")]
+    NotFinalized {
+        /// The feature, as a noun.
+        feature: String,
+    },
 }
 
 /// The retry delay that an overloaded peer sends to clients.
@@ -327,6 +333,7 @@ impl From<RowsError> for RequestError {
         match error {
             RowsError::Gone { oldest, .. } => RequestError::Gone { oldest },
             RowsError::Dropped { table } => RequestError::TableDropped { table },
+            RowsError::RangePending { .. } => RequestError::overloaded(detail),
             RowsError::Engine(engine) if engine.is_full() => RequestError::Full { detail },
             RowsError::Engine(EngineError::UnsupportedFormat { .. }) => {
                 RequestError::UnsupportedFormat { detail }

@@ -6,12 +6,13 @@
 //! `AppliedLocks` in `shared` reflects the applied entries, and determines which reads must wait
 //! and which transactions need recovery.
 
-use crate::rules::entry::{Intent, Outcome};
+use crate::rules::entry::Intent;
 use crate::rules::two_phase::{TxAttempt, TxKnowledge};
 use bytes::Bytes;
 use hashbrown::HashMap;
+use skein_model::planted::{self, Bug};
 use skein_model::system_tables::{ORIGINS, OUTCOMES};
-use skein_model::{Marker, TableId, TxClock, TxId, VersionInfo};
+use skein_model::{Marker, RangeAction, RangeOp, TableId, TxClock, TxId, TxOutcome, VersionInfo};
 use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::Arc;
@@ -86,6 +87,11 @@ impl PreparedTx {
         self.rows.iter().filter_map(|((table, key), _)| Some(Marker::of(*table, key)?.table))
     }
 
+    /// The transaction's range operations.
+    fn ranges(&self) -> impl Iterator<Item = RangeOp> {
+        self.rows.iter().filter_map(|((table, key), _)| RangeOp::of(*table, key))
+    }
+
     /// The record that remains at the anchor after the commit.
     pub fn as_committed(&self, time: TxClock) -> PreparedTx {
         let attempt = TxAttempt { prepared: None, ..self.attempt.clone() };
@@ -95,7 +101,7 @@ impl PreparedTx {
     /// What can be inferred about the transaction from this record alone.
     pub fn known(&self) -> TxKnowledge {
         TxKnowledge {
-            decided: self.committed.map(Outcome::Committed),
+            decided: self.committed.map(TxOutcome::Committed),
             given_up: 0,
             attempt: self.committed.is_none().then(|| self.attempt.clone()),
             fingerprint: self.fingerprint,
@@ -124,6 +130,8 @@ pub struct LockTable {
     rows: HashMap<Row, RowLocks>,
     /// The table-level locks taken by a [`Marker`].
     tables: BTreeMap<TableId, TxId>,
+    /// The locked ranges. A hold on an index query locks the range of rows that it may return.
+    ranges: Vec<(RangeOp, TxId)>,
     bytes: usize,
 }
 
@@ -164,6 +172,9 @@ impl LockTable {
             }
         }
         self.tables.extend(intent.marked_tables().map(|table| (table, intent.id.clone())));
+        let ranges =
+            intent.ranges().filter(|range| range.action.writes() || !planted::is(Bug::ReleasedRange));
+        self.ranges.extend(ranges.map(|range| (range, intent.id.clone())));
         self.bytes += intent.bytes;
         self.locks.insert(intent.id.clone(), intent);
     }
@@ -185,6 +196,7 @@ impl LockTable {
         }
         shrink_if_sparse(&mut self.rows);
         self.tables.retain(|_, holder| holder != id);
+        self.ranges.retain(|(_, holder)| holder != id);
         self.bytes -= intent.bytes;
         Some(intent)
     }
@@ -199,12 +211,25 @@ impl LockTable {
         let blocks = |locked: &RowLocks| {
             locked.writer.as_ref().is_some_and(other) || (writes && locked.holders.iter().any(other))
         };
-        match Marker::of(row.0, &row.1) {
-            Some(Marker { table, .. }) => {
-                self.tables.get(&table).is_some_and(other)
-                    || self.rows.iter().any(|(row, locked)| row.0 == table && blocks(locked))
-            }
-            None => self.tables.get(&row.0).is_some_and(other) || self.rows.get(row).is_some_and(blocks),
+        let locks_table = |table| self.tables.get(&table).is_some_and(other);
+        let mut ranges = self
+            .ranges
+            .iter()
+            .filter(|(range, holder)| other(holder) && (writes || range.action.writes()))
+            .map(|(range, _)| range);
+        if let Some(Marker { table, .. }) = Marker::of(row.0, &row.1) {
+            locks_table(table)
+                || ranges.any(|range| range.table == table)
+                || self.rows.iter().any(|(row, locked)| row.0 == table && blocks(locked))
+        } else if let Some(wanted) = RangeOp::of(row.0, &row.1) {
+            !matches!(wanted.action, RangeAction::Finish(_))
+                && (locks_table(wanted.table)
+                    || ranges.any(|range| range.overlaps(&wanted))
+                    || self.rows.iter().any(|(row, locked)| wanted.contains(row.0, &row.1) && blocks(locked)))
+        } else {
+            locks_table(row.0)
+                || ranges.any(|range| range.contains(row.0, &row.1))
+                || self.rows.get(row).is_some_and(blocks)
         }
     }
 
@@ -235,6 +260,8 @@ pub(crate) struct AppliedLocks {
     writes: BTreeMap<TableId, BTreeMap<Bytes, (TxClock, TxId)>>,
     /// The prepare timestamp and writer for each table-level lock taken by a [`Marker`].
     tables: BTreeMap<TableId, (TxClock, TxId)>,
+    /// The ranges whose rows are going to change, with the prepare timestamp and the writer.
+    ranges: Vec<(RangeOp, (TxClock, TxId))>,
 }
 
 impl AppliedLocks {
@@ -268,6 +295,8 @@ impl AppliedLocks {
             before.filter(|(it, _)| it.attempt.number == intent.attempt.number).map(|(_, since)| since);
         if let Some(time) = intent.attempt.prepared {
             self.tables.extend(intent.marked_tables().map(|table| (table, (time, intent.id.clone()))));
+            let ranges = intent.ranges().filter(|range| range.action.changes_rows());
+            self.ranges.extend(ranges.map(|range| (range, (time, intent.id.clone()))));
             for ((table, key), lock) in &intent.rows {
                 if let Lock::Write { .. } = lock {
                     self.writes.entry(*table).or_default().insert(key.clone(), (time, intent.id.clone()));
@@ -280,6 +309,7 @@ impl AppliedLocks {
     pub(crate) fn remove(&mut self, id: &TxId) -> Option<(Arc<PreparedTx>, Instant)> {
         let removed = self.locks.remove(id)?;
         self.tables.retain(|_, (_, holder)| holder != id);
+        self.ranges.retain(|(_, (_, holder))| holder != id);
         for ((table, key), lock) in &removed.0.rows {
             if let (Lock::Write { .. }, Some(keys)) = (lock, self.writes.get_mut(table)) {
                 // The next writer may have locked the row already, because one entry can unlock a
@@ -298,14 +328,16 @@ impl AppliedLocks {
     /// The transaction that is going to write the row, and its prepare timestamp.
     pub(crate) fn writer(&self, table: TableId, key: &[u8]) -> Option<&(TxClock, TxId)> {
         let of_row = self.writes.get(&table).and_then(|keys| keys.get(key));
-        // Use the later of the row lock and the table lock. They coexist only while the entry that
-        // releases the earlier lock is being applied.
-        of_row.into_iter().chain(self.tables.get(&table)).max_by_key(|(time, _)| *time)
+        let of_ranges =
+            self.ranges.iter().filter(|(range, _)| range.contains(table, key)).map(|(_, writer)| writer);
+        // Use the latest lock. Several coexist only while the entry that releases the earlier ones
+        // is being applied.
+        of_row.into_iter().chain(self.tables.get(&table)).chain(of_ranges).max_by_key(|(time, _)| *time)
     }
 
     /// The tables with pending writes from prepared transactions.
     pub(crate) fn written_tables(&self) -> impl Iterator<Item = TableId> {
-        self.writes.keys().copied()
+        self.writes.keys().copied().chain(self.ranges.iter().map(|(range, _)| range.table))
     }
 
     /// Whether a read of the row at this timestamp must wait.
@@ -319,6 +351,12 @@ impl AppliedLocks {
             return self.earliest().is_some_and(|time| time <= at);
         }
         if self.tables.get(&table).is_some_and(|(time, _)| *time <= at) {
+            return true;
+        }
+        // A deletion leaves stale index entries, which are harmless, but staged writes add entries.
+        let is_affected =
+            |range: &RangeOp| range.touches(table, from, end) || table.is_index() && !range.action.deletes();
+        if self.ranges.iter().any(|(range, (time, _))| *time <= at && is_affected(range)) {
             return true;
         }
         let Some(keys) = self.writes.get(&table) else { return false };
@@ -381,6 +419,35 @@ mod tests {
         assert!(locks.blocks(&row("b"), true, &me) && !locks.blocks(&row("b"), true, &other));
         locks.remove(&other);
         assert!(locks.is_empty() && locks.bytes() == 0 && locks.rows.is_empty());
+    }
+
+    #[test]
+    fn a_held_range_blocks_writes_inside_it_and_a_deleted_one_blocks_everything() {
+        let other = TxId::from_be_bytes(&[2]);
+        let range = |prefix: &str, action| {
+            let op = RangeOp::new(T, skein_model::KeyRange::of_prefix(prefix.as_bytes()), action).row_op();
+            (op.table, op.key)
+        };
+        let mut locks = LockTable::default();
+        let rows = vec![
+            (range("h", RangeAction::Hold), Lock::Hold),
+            (range("d", RangeAction::Delete), WRITE),
+            (row("w"), WRITE),
+        ];
+        let prepared = Arc::new(PreparedTx { rows, ..(*intent(1, 5, &[])).clone() });
+        locks.insert(prepared.clone());
+        let blocked = |key| [false, true].map(|writes| locks.blocks(&row(key), writes, &other));
+        assert_eq!(["h1", "d1", "e"].map(blocked), [[false, true], [true, true], [false, false]]);
+        let holds = |prefix| locks.blocks(&range(prefix, RangeAction::Hold), false, &other);
+        assert_eq!(["h1", "d1", "w", "x"].map(holds), [false, true, true, false]);
+        assert!(locks.blocks(&range("h1", RangeAction::Delete), true, &other));
+        let mut applied = AppliedLocks::default();
+        applied.insert(prepared, Instant::now());
+        assert!(applied.hinders(T, b"d1", TxClock(5)) && !applied.hinders(T, b"h1", TxClock(5)));
+        assert!(
+            applied.hinders_scan(T, b"a", Some(b"d1"), TxClock(5))
+                && !applied.hinders_scan(T, b"a", Some(b"d"), TxClock(5))
+        );
     }
 
     #[test]

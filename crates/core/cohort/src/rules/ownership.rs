@@ -34,11 +34,13 @@
 //! the owner of the frozen slice before they can finish. If the importer cannot open the slice
 //! promptly, it therefore moves to a later epoch, which undoes the freeze.
 //!
+//! A freeze also waits for the slice's [pending range operations](skein_model::ranges).
+//!
 //! All logic in this module is pure and gives the same result on every replica.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
-use skein_model::{RaftGroupId, Slice, TxClock};
+use skein_model::{Marker, RaftGroupId, RangeOp, RowOp, Slice, TableId, TxClock, row_hash};
 
 /// The number of epochs per target atlas. Dividing an epoch by this value gives its target number.
 pub(crate) const EPOCHS_PER_TARGET: u64 = 1 << 20;
@@ -72,10 +74,25 @@ impl OwnedSlices {
             && self.frozen.iter().all(|frozen| frozen.both(slice).is_none())
     }
 
+    /// Whether the cohort owns all rows that an operation affects.
+    pub fn has_rows_of(&self, op: &RowOp) -> bool {
+        match slice_of(op.table, &op.key) {
+            Some(slice) => self.covers(slice),
+            None => self.has(row_hash(op.table, &op.key)),
+        }
+    }
+
     /// Whether the cohort owns all rows.
     pub fn is_whole(&self) -> bool {
         !self.limited && self.frozen.is_empty()
     }
+}
+
+/// The slice that a table event or a range operation affects. `None` for an ordinary row.
+pub(crate) fn slice_of(table: TableId, key: &[u8]) -> Option<Slice> {
+    Marker::of(table, key)
+        .map(|marker| marker.slice)
+        .or_else(|| RangeOp::of(table, key).map(|range| range.slice))
 }
 
 /// Whether these slices together contain all rows of `slice`.

@@ -1,10 +1,9 @@
 //! Idempotent retries: the stored record of a transaction, and the fingerprint by which a retry is
 //! recognised.
 
-use crate::rules::entry::Outcome;
 use crate::rules::error::RequestError;
-use skein_model::{ContentType, Expect, Patch, Refusal, Transaction, TxId, WriteOp};
-use skein_storage::rows::{TxOutcome, TxRecord};
+use skein_model::{Attachment, ContentType, Expect, Patch, Refusal, Transaction, TxId, TxOutcome, WriteOp};
+use skein_storage::rows::{StoredOutcome, TxRecord};
 
 /// The outcome in a stored record. `None` if the record only states that attempts were abandoned.
 ///
@@ -15,24 +14,27 @@ pub(crate) fn recorded(
     id: &TxId,
     record: TxRecord,
     fingerprint: Option<u64>,
-) -> Result<Option<Outcome>, RequestError> {
+) -> Result<Option<TxOutcome>, RequestError> {
     let outcome = match record.outcome {
-        TxOutcome::Committed(time) => Outcome::Committed(time),
-        TxOutcome::Collision { op } => Outcome::Refused(Refusal::Collision { op }),
-        TxOutcome::Stale { op, latest } => Outcome::Refused(Refusal::Stale { op, latest }),
-        TxOutcome::Unchanged { op, why } => Outcome::Refused(Refusal::Change { op, why }),
-        TxOutcome::Aborted => Outcome::Aborted,
-        TxOutcome::GivenUp { .. } => return Ok(None),
+        StoredOutcome::Committed(time) => TxOutcome::Committed(time),
+        StoredOutcome::Collision { op } => TxOutcome::Refused(Refusal::Collision { op }),
+        StoredOutcome::Stale { op, latest } => TxOutcome::Refused(Refusal::Stale { op, latest }),
+        StoredOutcome::Unchanged { op, why } => TxOutcome::Refused(Refusal::Change { op, why }),
+        StoredOutcome::Aborted => TxOutcome::Aborted,
+        StoredOutcome::GivenUp { .. } => return Ok(None),
     };
-    let reused = outcome != Outcome::Aborted && fingerprint.is_some_and(|f| f != record.fingerprint);
+    let reused = outcome != TxOutcome::Aborted && fingerprint.is_some_and(|f| f != record.fingerprint);
     if reused { Err(RequestError::IdReused { id: id.clone() }) } else { Ok(Some(outcome)) }
 }
 
 /// A hash of the transaction's operations, which detects reuse of an ID for a different
 /// transaction. The result is never zero, because a zero fingerprint disables the comparison.
 pub fn fingerprint(tx: &Transaction) -> u64 {
-    let request = |expect: &Expect| if let Expect::StandsFor(digest) = expect { Some(*digest) } else { None };
-    if let Some(digest) = tx.ops.first().and_then(|op| op.expect.iter().find_map(request)) {
+    let request = |attachment: &Attachment| match attachment {
+        Attachment::StandsFor(digest) => Some(*digest),
+        _ => None,
+    };
+    if let Some(digest) = tx.ops.first().and_then(|op| op.attached.iter().find_map(request)) {
         return digest.max(1);
     }
     let mut hash = xxhash_rust::xxh3::Xxh3::new();
@@ -103,13 +105,8 @@ pub fn fingerprint(tx: &Transaction) -> u64 {
                 Expect::NotAfter(time) => (4, std::slice::from_ref(time)),
                 Expect::Expired(time) => (5, std::slice::from_ref(time)),
                 Expect::Precedes(_) => (6, &[][..]),
-                Expect::CausedBy(_) => continue,
-                // Exclude conditions that the server adds, because they may differ between retries.
-                Expect::Reserved(_)
-                | Expect::NotBefore(_)
-                | Expect::StandsFor(_)
-                | Expect::NoTriggers
-                | Expect::Upkeep => continue,
+                // The server adds this condition, which may differ between retries.
+                Expect::NotBefore(_) => continue,
             };
             field(&[kind]);
             times.iter().for_each(|time| field(&time.0.to_le_bytes()));

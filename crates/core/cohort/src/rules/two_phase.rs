@@ -50,10 +50,9 @@
 //! The rules are pure: [`rule`] takes the known state and returns a decision, which the
 //! [sequencer](crate::leader::sequencer) carries out.
 
-use crate::rules::entry::Outcome;
 use serde::{Deserialize, Serialize};
 use skein_model::planted::{self, Bug};
-use skein_model::{Refusal, Transaction, TxClock, TxId};
+use skein_model::{Refusal, Transaction, TxClock, TxId, TxOutcome};
 
 /// An undecided attempt in this cohort.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
@@ -72,7 +71,7 @@ pub struct TxAttempt {
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Default)]
 pub struct TxKnowledge {
     /// The outcome, if the transaction is decided.
-    pub decided: Option<Outcome>,
+    pub decided: Option<TxOutcome>,
     /// This cohort has abandoned all attempts up to this number.
     pub given_up: u32,
     /// The current attempt.
@@ -86,7 +85,7 @@ impl TxKnowledge {
     /// Whether a different transaction is using the ID. An abort applies to the ID itself, because
     /// it can be requested without knowing the transaction.
     fn is_about_other(&self, fingerprint: Option<u64>) -> bool {
-        let is_in_use = self.decided.as_ref().map_or(self.attempt.is_some(), |it| *it != Outcome::Aborted);
+        let is_in_use = self.decided.as_ref().map_or(self.attempt.is_some(), |it| *it != TxOutcome::Aborted);
         is_in_use && fingerprint.is_some_and(|it| it != self.fingerprint)
     }
 }
@@ -166,7 +165,7 @@ pub struct TxQuery {
     /// The request; never [`TxRequest::Begin`].
     pub question: TxRequest,
     /// The outcome for a [`TxRequest::Decide`] to record; never an outcome with writes.
-    pub outcome: Outcome,
+    pub outcome: TxOutcome,
     /// The hash that routes the request to this cohort: the hash of a row that the cohort prepared
     /// or, for the anchor, the hash of the transaction ID.
     pub about: u32,
@@ -222,7 +221,7 @@ impl Begin {
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum TxState {
     /// The transaction has an outcome.
-    Decided(Outcome),
+    Decided(TxOutcome),
     /// The attempts up to this number are abandoned.
     GivenUp(u32),
     /// The cohort has prepared the attempt, staged it, or both, as requested.

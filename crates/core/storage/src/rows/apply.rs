@@ -1,7 +1,7 @@
 //! Applies log entries to the row store. Each new version becomes its row's *head* (newest
 //! version), and the previous head moves to the `Past` keyspace.
 
-use super::codec::{self, TxOutcome, TxRecord};
+use super::codec::{self, StoredOutcome, TxRecord};
 use super::extract::RawEntry;
 use super::garbage::{Additions, Superseded, lock};
 use super::origins::{INDEX, IndexEntry, LOSER, PRESENT};
@@ -13,8 +13,9 @@ use bytes::{Bytes, BytesMut};
 use hashbrown::HashTable;
 use hashbrown::hash_table::Entry;
 use skein_model::probe::{self, Probe};
+use skein_model::ranges::PendingRange;
 use skein_model::{
-    LosingWrite, Marker, Origin, SiteId, TableId, TxClock, TxId, Value, VersionInfo, write_locked,
+    LosingWrite, Marker, Origin, RangeOp, SiteId, TableId, TxClock, TxId, Value, VersionInfo, write_locked,
 };
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -166,7 +167,7 @@ impl Rows {
         let of_commits =
             changes.commits.iter().flat_map(|commit| commit.writes.iter().map(|w| (commit.time, w)));
         let others = changes.versions.iter().map(|(time, write)| (*time, write));
-        let mut events = Vec::new();
+        let (mut events, mut ranges) = (Vec::new(), Vec::new());
         // The time index must also cover commits that wrote no rows, because backups scan for their
         // transaction records.
         let mut latest = changes.commits.last().map(|commit| commit.time);
@@ -174,6 +175,10 @@ impl Rows {
         for (time, write) in of_commits.chain(others) {
             if let Some(marker) = Marker::of(write.table, write.key) {
                 events.push((marker, write.value, time));
+                continue;
+            }
+            if let Some(op) = RangeOp::of(write.table, write.key) {
+                ranges.push(PendingRange { op, time, info: write.info });
                 continue;
             }
             if write.info.origin.is_some() {
@@ -226,7 +231,7 @@ impl Rows {
         }
         for commit in &changes.commits {
             let record = TxRecord {
-                outcome: TxOutcome::Committed(commit.time),
+                outcome: StoredOutcome::Committed(commit.time),
                 fingerprint: commit.fingerprint,
                 decided_at: commit.time,
             };
@@ -276,6 +281,7 @@ impl Rows {
                 None => batch.delete(Keyspace::Meta, meta::undecided_key(id)),
             }
         }
+        let ranges = self.put_pending_ranges(ranges, &events, &mut batch);
         meta::put_applied(&mut batch, changes.applied.clone());
         if let Some(ownership) = &changes.ownership {
             meta::put_ownership(&mut batch, ownership.clone());
@@ -323,11 +329,14 @@ impl Rows {
         }
         let ends = batch.has(Keyspace::Tx, codec::ENDS);
         inner.engine.write(batch, changes.position)?;
+        if let Some(ranges) = ranges {
+            self.publish_pending_ranges(ranges);
+        }
         if concerns_tables {
             lock(&inner.unwritten_states).clear();
         }
         if ends {
-            inner.ends.store(true, Ordering::Release);
+            inner.ends.fetch_add(1, Ordering::AcqRel);
         }
         lock(&inner.garbage).add(garbage);
         let needs_count = !events.is_empty() || changes.ownership.is_some();
@@ -483,9 +492,11 @@ fn put_end(
 /// replaced by an outcome or by a record with more attempts. An outcome is never replaced.
 fn says_more(new: &[u8], old: &[u8]) -> bool {
     match (TxRecord::decode(new).map(|it| it.outcome), TxRecord::decode(old).map(|it| it.outcome)) {
-        (Ok(TxOutcome::GivenUp { attempt: new }), Ok(TxOutcome::GivenUp { attempt: old })) => old < new,
-        (Ok(TxOutcome::GivenUp { .. }), _) => false,
-        (_, Ok(TxOutcome::GivenUp { .. })) => true,
+        (Ok(StoredOutcome::GivenUp { attempt: new }), Ok(StoredOutcome::GivenUp { attempt: old })) => {
+            old < new
+        }
+        (Ok(StoredOutcome::GivenUp { .. }), _) => false,
+        (_, Ok(StoredOutcome::GivenUp { .. })) => true,
         _ => false,
     }
 }

@@ -362,7 +362,7 @@ pub(super) fn split_end_key(encoded: &[u8]) -> Option<(TxClock, TableId, &[u8])>
 
 /// How a transaction ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum TxOutcome {
+pub enum StoredOutcome {
     /// Committed; all its versions have this timestamp.
     Committed(TxClock),
     /// Rejected: a row to be created already had a value.
@@ -414,7 +414,7 @@ pub enum TxOutcome {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TxRecord {
     /// The transaction's outcome.
-    pub outcome: TxOutcome,
+    pub outcome: StoredOutcome,
     /// A hash of the request, which distinguishes a retry from a different request that reuses the
     /// ID.
     pub fingerprint: u64,
@@ -432,26 +432,26 @@ impl TxRecord {
     pub(super) fn put(&self, out: &mut BytesMut) -> Bytes {
         out.reserve(29);
         let kind = match self.outcome {
-            TxOutcome::Committed(_) => 1,
-            TxOutcome::Collision { .. } => 2,
-            TxOutcome::Stale { .. } => 3,
-            TxOutcome::Aborted => 4,
-            TxOutcome::GivenUp { .. } => 5,
-            TxOutcome::Unchanged { .. } => 6,
+            StoredOutcome::Committed(_) => 1,
+            StoredOutcome::Collision { .. } => 2,
+            StoredOutcome::Stale { .. } => 3,
+            StoredOutcome::Aborted => 4,
+            StoredOutcome::GivenUp { .. } => 5,
+            StoredOutcome::Unchanged { .. } => 6,
         };
         out.put_u8(kind);
         out.put_u64_le(self.fingerprint);
         out.put_u64_le(self.decided_at.0);
         match self.outcome {
-            TxOutcome::Committed(time) => out.put_u64_le(time.0),
-            TxOutcome::Collision { op } => out.put_u32_le(op),
-            TxOutcome::Stale { op, latest } => {
+            StoredOutcome::Committed(time) => out.put_u64_le(time.0),
+            StoredOutcome::Collision { op } => out.put_u32_le(op),
+            StoredOutcome::Stale { op, latest } => {
                 out.put_u32_le(op);
                 out.put_u64_le(latest.0);
             }
-            TxOutcome::Aborted => {}
-            TxOutcome::GivenUp { attempt } => out.put_u32_le(attempt),
-            TxOutcome::Unchanged { op, why } => {
+            StoredOutcome::Aborted => {}
+            StoredOutcome::GivenUp { attempt } => out.put_u32_le(attempt),
+            StoredOutcome::Unchanged { op, why } => {
                 out.put_u32_le(op);
                 out.put_u8(why.code() as u8);
                 why.index().into_iter().for_each(|index| out.put_u32_le(index));
@@ -467,17 +467,17 @@ impl TxRecord {
         let fingerprint = rest.try_get_u64_le()?;
         let decided_at = TxClock(rest.try_get_u64_le()?);
         let outcome = match kind {
-            1 => TxOutcome::Committed(TxClock(rest.try_get_u64_le()?)),
-            2 => TxOutcome::Collision { op: rest.try_get_u32_le()? },
-            3 => TxOutcome::Stale { op: rest.try_get_u32_le()?, latest: TxClock(rest.try_get_u64_le()?) },
-            4 => TxOutcome::Aborted,
-            5 => TxOutcome::GivenUp { attempt: rest.try_get_u32_le()? },
+            1 => StoredOutcome::Committed(TxClock(rest.try_get_u64_le()?)),
+            2 => StoredOutcome::Collision { op: rest.try_get_u32_le()? },
+            3 => StoredOutcome::Stale { op: rest.try_get_u32_le()?, latest: TxClock(rest.try_get_u64_le()?) },
+            4 => StoredOutcome::Aborted,
+            5 => StoredOutcome::GivenUp { attempt: rest.try_get_u32_le()? },
             6 => {
                 let (op, code) = (rest.try_get_u32_le()?, u64::from(rest.try_get_u8()?));
                 let has_index = PatchFault::of_code(code).and_then(PatchFault::index).is_some();
                 let index = if has_index { rest.try_get_u32_le()? } else { 0 };
                 let why = PatchFault::of_code(u64::from(index) << 8 | code).ok_or(DecodeError::Unknown)?;
-                TxOutcome::Unchanged { op, why }
+                StoredOutcome::Unchanged { op, why }
             }
             _ => return Err(DecodeError::Unknown),
         };

@@ -12,7 +12,7 @@
 //! not written in timestamp order: another cohort may have chosen the timestamp.
 
 use super::chunk::{self, ChunkError, ChunkHeader, ChunkWriter, ENTRY_PREFIX};
-use super::codec::{self, DecodeError, TxOutcome, TxRecord};
+use super::codec::{self, DecodeError, StoredOutcome, TxRecord};
 use super::retention::Horizons;
 use super::{IndexEntry, Rows, RowsError, meta};
 use crate::blocking::Pauses;
@@ -215,7 +215,7 @@ impl SliceFilter<'_> {
                 let record = TxRecord::decode(value).map_err(damaged)?;
                 // Include records of abandoned attempts in every slice. They protect this cohort's
                 // rows from those attempts, regardless of which cohort is the anchor.
-                let for_rows = !of.has(anchor) || matches!(record.outcome, TxOutcome::GivenUp { .. });
+                let for_rows = !of.has(anchor) || matches!(record.outcome, StoredOutcome::GivenUp { .. });
                 for_rows || slice.has(anchor)
             }
             Keyspace::Meta => false,

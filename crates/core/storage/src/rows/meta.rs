@@ -6,6 +6,7 @@
 //! ceiling      | time: u64 le |
 //! horizon      | time: u64 le |
 //! horizon/     | table: u64 be | in the key; | time: u64 le |
+//! range/       | time: u64 be | `RangeOp::key` | in the key; the header of a tombstone
 //! share        opaque: which rows this cohort owns; absent if it owns all of them
 //! table/       | table: u64 be | in the key; see `TableState::encode`
 //! undecided/   | transaction: ID, big-endian | in the key; opaque: the transaction's record
@@ -17,10 +18,12 @@
 
 use super::codec::ROWS_FORMAT;
 use super::retention::{Horizons, Raise};
-use super::{MetaState, RowsError};
+use super::{MetaState, RowsError, VersionHeader, put_header};
 use crate::engine::{ENGINE_KEY, EngineError, Keyspace, View, WriteBatch};
 use bytes::{BufMut, Bytes, BytesMut};
-use skein_model::{TableId, TableState, TxClock, TxId};
+use skein_model::ranges::{PendingRange, PendingRanges};
+use skein_model::system_tables::RANGES;
+use skein_model::{RangeOp, TableId, TableState, TxClock, TxId};
 use std::ops::Bound;
 
 const FORMAT: &[u8] = b"format";
@@ -29,14 +32,21 @@ const CEILING: &[u8] = b"ceiling";
 const DEFAULT_HORIZON: &[u8] = b"horizon";
 const HORIZON: &[u8] = b"horizon/";
 const OWNERSHIP: &[u8] = b"share";
+const RANGE: &[u8] = b"range/";
 const TABLE: &[u8] = b"table/";
 const UNDECIDED: &[u8] = b"undecided/";
 
 /// Reads all state in `Meta`. Also returns whether the next batch must write the format version,
 /// because the store is empty.
 pub(super) fn load(view: &dyn View) -> Result<(MetaState, bool), RowsError> {
-    let mut meta =
-        MetaState { applied: None, ceiling: TxClock::ZERO, horizons: Horizons::default(), ownership: None };
+    let mut meta = MetaState {
+        applied: None,
+        ceiling: TxClock::ZERO,
+        horizons: Horizons::default(),
+        ownership: None,
+        ranges: PendingRanges::default(),
+    };
+    let mut ranges = Vec::new();
     let mut fresh = true;
     let mut entries = Vec::new();
     for entry in view.range(Keyspace::Meta, Bound::Included(&[ENGINE_KEY + 1]), Bound::Excluded(UNDECIDED)) {
@@ -62,6 +72,9 @@ pub(super) fn load(view: &dyn View) -> Result<(MetaState, bool), RowsError> {
             CEILING => meta.ceiling = time(&key, &value)?,
             OWNERSHIP => meta.ownership = Some(value),
             DEFAULT_HORIZON => meta.horizons.default = time(&key, &value)?,
+            other if other.starts_with(RANGE) => {
+                ranges.push(decode_range(other, &value).ok_or_else(|| damaged(other))?)
+            }
             other if other.starts_with(TABLE) => {
                 let state = TableState::decode(&value).ok_or_else(|| damaged(other))?;
                 meta.horizons.states.insert(table_in(other, TABLE)?, state.into());
@@ -72,6 +85,7 @@ pub(super) fn load(view: &dyn View) -> Result<(MetaState, bool), RowsError> {
             }
         }
     }
+    meta.ranges = ranges.into_iter().collect();
     Ok((meta, fresh))
 }
 
@@ -110,6 +124,20 @@ pub(super) fn put_table_state(batch: &mut WriteBatch, table: TableId, state: &Ta
     batch.push(Keyspace::Meta, table_key(TABLE, table), state.encode());
 }
 
+/// The key and the value of a pending range operation.
+pub(super) fn encode_range(range: &PendingRange) -> (Bytes, Bytes) {
+    let key = [RANGE, &range.time.0.to_be_bytes(), &range.op.key()].concat();
+    let mut header = BytesMut::new();
+    put_header(&mut header, None, &range.info);
+    (key.into(), header.freeze())
+}
+
+fn decode_range(key: &[u8], value: &[u8]) -> Option<PendingRange> {
+    let (time, op) = key.strip_prefix(RANGE)?.split_first_chunk()?;
+    let (VersionHeader { info, .. }, _) = VersionHeader::decode(value).ok()?;
+    Some(PendingRange { op: RangeOp::of(RANGES, op)?, time: TxClock(u64::from_be_bytes(*time)), info })
+}
+
 fn table_key(prefix: &[u8], table: TableId) -> Bytes {
     [prefix, &table.0.to_be_bytes()].concat().into()
 }
@@ -144,7 +172,7 @@ pub(super) fn undecided(view: &dyn View) -> Result<Vec<(TxId, Bytes)>, RowsError
 pub(super) fn is_replicated(key: &[u8]) -> bool {
     key == CEILING
         || key == OWNERSHIP
-        || [DEFAULT_HORIZON, TABLE, UNDECIDED].iter().any(|prefix| key.starts_with(prefix))
+        || [DEFAULT_HORIZON, RANGE, TABLE, UNDECIDED].iter().any(|prefix| key.starts_with(prefix))
 }
 
 pub(super) fn encode_time(time: TxClock) -> Bytes {

@@ -6,7 +6,7 @@
 //! Each participant stores the record together with the versions, so a scan of all cohorts finds a
 //! commit if and only if it finds the versions. The same commit may appear more than once.
 
-use super::{TxOutcome, TxRecord, Version};
+use super::{StoredOutcome, TxRecord, Version};
 use skein_model::{ContentType, TxClock, Value};
 
 /// How long a `Tx` entry is retained.
@@ -31,14 +31,14 @@ impl Lifetime {
 impl TxRecord {
     /// An abort has no fingerprint, but must outlast the retries that it prevents.
     pub(super) fn lifetime(&self) -> Lifetime {
-        let is_of_client = self.fingerprint != 0 || self.outcome == TxOutcome::Aborted;
+        let is_of_client = self.fingerprint != 0 || self.outcome == StoredOutcome::Aborted;
         if is_of_client { Lifetime::ClientId } else { Lifetime::Default }
     }
 
     /// The commit timestamp, if this record is included in backups.
     pub(super) fn backed_up_at(&self) -> Option<TxClock> {
         match self.outcome {
-            TxOutcome::Committed(time) if self.fingerprint != 0 => Some(time),
+            StoredOutcome::Committed(time) if self.fingerprint != 0 => Some(time),
             _ => None,
         }
     }
@@ -52,7 +52,7 @@ impl TxRecord {
     /// The record that a version represents; `None` if it is malformed.
     pub(super) fn of_version(time: TxClock, value: &Value, decided_at: TxClock) -> Option<TxRecord> {
         let fingerprint = std::str::from_utf8(&value.bytes).ok()?.parse().ok()?;
-        Some(TxRecord { outcome: TxOutcome::Committed(time), fingerprint, decided_at })
+        Some(TxRecord { outcome: StoredOutcome::Committed(time), fingerprint, decided_at })
     }
 }
 
@@ -71,8 +71,8 @@ mod tests {
             let horizons = |it| Horizons { default: day(it), ..Horizons::default() };
             (0..200).find(|it| horizons(*it).has_passed(Keyspace::Tx, &key, &record))
         };
-        let committed = TxOutcome::Committed(day(100));
+        let committed = StoredOutcome::Committed(day(100));
         assert_eq!(dropped_on(committed, 0), Some(101));
-        assert_eq!([dropped_on(committed, 5), dropped_on(TxOutcome::Aborted, 0)], [Some(109); 2]);
+        assert_eq!([dropped_on(committed, 5), dropped_on(StoredOutcome::Aborted, 0)], [Some(109); 2]);
     }
 }

@@ -7,16 +7,14 @@
 
 use super::codec::{self, DecodeError};
 use super::origins::{INDEX, IndexEntry, LOSER};
+use super::removals::Removals;
 use super::retention::is_forgotten_tombstone;
 use super::{Rows, RowsError, TxRecord, Version, decode_head, decode_past, head_at, past_at, version_at};
 use crate::engine::{BLOCK_BYTES_MAX, Keyspace, PartialEntry, PartialRange, ValuePrefix, View};
 use bytes::{Bytes, BytesMut};
 use skein_model::system_tables::{ORIGINS, OUTCOMES};
-use skein_model::{
-    ContentType, Order, Pick, Slice, TableId, TableState, TxClock, TxId, Value, VersionInfo, Window,
-};
+use skein_model::{ContentType, Order, Pick, Slice, TableId, TxClock, TxId, Value, VersionInfo, Window};
 use std::ops::Bound;
-use std::sync::Arc;
 
 /// The maximum number of entries examined per chunk, regardless of how many are selected.
 const EXAMINED_MAX: usize = 16 << 10;
@@ -162,6 +160,30 @@ impl Rows {
         self.scan_at_most(EXAMINED_MAX_IN_PASSING, spec, from, budget, Some(out)).map(|(_, next)| next)
     }
 
+    /// Whether a scan has to wait for a pending range operation.
+    pub fn delays_scan(&self, spec: &ScanSpec, from: &ScanPosition) -> bool {
+        !self.pending_ranges().is_empty()
+            && matches!(self.scanned(spec, from), Err(RowsError::RangePending { .. }))
+    }
+
+    /// The removals that a scan must apply. Fails if the scan cannot run now.
+    fn scanned(&self, spec: &ScanSpec, from: &ScanPosition) -> Result<Removals, RowsError> {
+        let (table, until) = (spec.table, spec.window.until);
+        // The origin index gets the entries of a replicated deletion together with its tombstones.
+        if table == ORIGINS
+            && let Some(range) = self.pending_ranges().iter().find(|range| {
+                range.time <= until && range.op.action.changes_rows() && range.info.origin.is_some()
+            })
+        {
+            return Err(RowsError::RangePending { table: range.op.table });
+        }
+        let (start, end) = spec.rest(from);
+        self.readable(table, until, |range| {
+            let is_its_index = || table.is_index() && self.with_hidden_tables(range.table).contains(&table);
+            range.slice.both(spec.slice).is_some() && (range.touches(table, start, end) || is_its_index())
+        })
+    }
+
     fn scan_at_most(
         &self,
         examined_max: usize,
@@ -170,19 +192,20 @@ impl Rows {
         budget: ChunkBudget,
         out: Option<&mut dyn FnMut(ScanRow)>,
     ) -> Result<(u64, Option<ScanPosition>), RowsError> {
-        let state = self.usable_table(spec.table, spec.window.until)?;
+        let removals = self.scanned(spec, from)?;
+        let (start, end) = spec.rest(from);
         let horizon = self.check_horizon(spec.table, spec.window.until)?;
-        // A scan for changes can skip old entries, unless the table was truncated after `since`. A
-        // truncation also deletes old rows, and the scan must report those deletions.
+        // A scan for changes can skip old entries, unless old rows were removed after `since` and
+        // have no tombstones. The scan must report those deletions.
         let Window { pick, since, .. } = spec.window;
         let only_changes = (matches!(pick, Pick::Between | Pick::Incremental) || spec.table == OUTCOMES)
-            && state.as_ref().is_none_or(|it| it.emptied_after(since).is_none());
+            && removals.first_after(since, start, end).is_none();
         let first = if only_changes { super::lock(&self.inner.time_index).first_after(since) } else { 0 };
         let view = self.engine().view_from(first)?;
         let mut chunk = ScanChunk {
             spec,
             horizon: if pick == Pick::Copied { self.tombstone_horizon(spec.table) } else { horizon },
-            state,
+            removals,
             view: &*view,
             out: out.map(|out| out as _),
             budget,
@@ -212,7 +235,7 @@ struct ScanChunk<'a> {
     spec: &'a ScanSpec,
     horizon: TxClock,
     view: &'a dyn View,
-    state: Option<Arc<TableState>>,
+    removals: Removals,
     /// The callback that receives the selected versions, or `None` for a count-only scan.
     out: Option<&'a mut dyn FnMut(ScanRow)>,
     budget: ChunkBudget,
@@ -231,12 +254,7 @@ impl<'a> ScanChunk<'a> {
     fn heads(&self, from: &ScanPosition) -> PartialRange<'a> {
         let table = self.spec.table;
         let (first, end) = self.spec.rest(from);
-        let first = codec::head_key(table, first);
-        let end = match (end, table.0.checked_add(1)) {
-            (Some(end), _) => Some(codec::head_key(table, end)),
-            (None, Some(next)) => Some(codec::head_key(TableId(next), &[])),
-            (None, None) => None,
-        };
+        let (first, end) = head_bounds(table, first, end);
         let end = end.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
         let (spec, returns_values) = (self.spec, self.returns_values());
         let needs_value = move |key: &[u8], value: ValuePrefix<'_>| {
@@ -308,8 +326,6 @@ impl<'a> ScanChunk<'a> {
 
     fn latest(&mut self, from: &ScanPosition) -> Result<Option<ScanPosition>, RowsError> {
         let Window { since, until, .. } = self.spec.window;
-        // Ignore versions from before the last truncation, which deleted them.
-        let since = since.max(self.state.as_ref().map_or(TxClock::ZERO, |state| state.emptied_by(until)));
         for head in self.heads(from) {
             let PartialEntry { key: head_key, value: head, len } = head?;
             if self.is_spent() {
@@ -322,7 +338,9 @@ impl<'a> ScanChunk<'a> {
             let at = until.min(self.time_bound(from, &head_key));
             let damaged = |e| RowsError::undecodable(Keyspace::Head, &head_key, e);
             let (time, live) = codec::decode_stamp(&head).map_err(damaged)?;
-            if time <= at && (!live || time <= since) {
+            let is_removed =
+                |chunk: &Self, time| chunk.removals.deletion(&head_key[8..], time, until).is_some();
+            if time <= at && (!live || time <= since || is_removed(self, time)) {
                 continue;
             }
             if time <= at {
@@ -358,6 +376,7 @@ impl<'a> ScanChunk<'a> {
             if let Some(version) = version.map(|version| version.seen_at(until))
                 && version.value.is_some()
                 && since < version.time
+                && !is_removed(self, version.time)
             {
                 self.yield_row(key, version);
             }
@@ -389,7 +408,7 @@ impl<'a> ScanChunk<'a> {
                     Err(position) => return Ok(Some(position)),
                 }
             }
-            if let Some(version) = version.map(|it| it.unless_emptied(self.state.as_deref(), until))
+            if let Some(version) = version.map(|it| self.removals.apply(&key, it, until))
                 && (version.value.is_some() || version.info.origin.is_some())
                 && !is_forgotten_tombstone(version.time, version.value.is_some(), self.horizon)
             {
@@ -465,8 +484,8 @@ impl<'a> ScanChunk<'a> {
     fn versions(&mut self, from: &ScanPosition) -> Result<Option<ScanPosition>, RowsError> {
         let Window { pick, since, until } = self.spec.window;
         // Whether an entry ends its row without being selected, which its first bytes may show.
-        let skips_old =
-            pick != Pick::Through && self.state.as_ref().is_none_or(|it| it.emptied_after(since).is_none());
+        let (start, end) = self.spec.rest(from);
+        let skips_old = pick != Pick::Through && self.removals.first_after(since, start, end).is_none();
         let is_old = |time, prefix: &[u8]| skips_old && time <= since && !codec::has_ttl_or_origin(prefix);
         let mut first = Vec::new();
         codec::past_prefix(self.spec.table, &from.key, &mut first);
@@ -504,7 +523,7 @@ impl<'a> ScanChunk<'a> {
                 let Some((time, stored)) = past.next_of(&self.prefix, &mut self.examined)? else { break };
                 let damaged = |e| RowsError::undecodable(Keyspace::Past, &stored.key, e);
                 let (superseded, _) = codec::decode_stamp(&stored.value).map_err(damaged)?;
-                let resumes_at = self.emptied(time, superseded, at).unwrap_or(time);
+                let resumes_at = self.removed(&key, time, superseded, at).map_or(time, |it| it.time);
                 if self.examined_max <= self.examined {
                     return Ok(Some(ScanPosition { key, time: resumes_at }));
                 }
@@ -533,22 +552,23 @@ impl<'a> ScanChunk<'a> {
         Ok(None)
     }
 
-    /// If the table was emptied at or before `at`, while this version was its row's newest, returns
-    /// the timestamp of that event.
-    fn emptied(&self, time: TxClock, superseded: TxClock, at: TxClock) -> Option<TxClock> {
-        self.state.as_ref()?.emptied_after(time).filter(|emptied| *emptied < superseded && *emptied <= at)
+    /// The tombstone for a version that was removed at or before `at`, while it was its row's
+    /// newest.
+    fn removed(&self, key: &[u8], time: TxClock, superseded: TxClock, at: TxClock) -> Option<Version> {
+        self.removals.deletion(key, time, at).filter(|deletion| deletion.time < superseded)
     }
 
     /// Passes a stored version to `offer`, unless it is behind the horizon. If the version was
-    /// removed by emptying the table, a tombstone is offered first.
+    /// [removed](Removals), a tombstone is offered first.
     fn offer_stored(&mut self, key: &Bytes, version: Version, superseded: TxClock, at: TxClock) -> Offered {
         let live = version.value.is_some();
-        let ended = self.emptied(version.time, superseded, TxClock::MAX).unwrap_or(superseded);
+        let ended =
+            self.removed(key, version.time, superseded, TxClock::MAX).map_or(superseded, |it| it.time);
         if ended <= self.horizon || is_forgotten_tombstone(version.time, live, self.horizon) {
             return Offered::More;
         }
-        if live && let Some(emptied) = self.emptied(version.time, superseded, at) {
-            match self.offer(key, Version::deletion(emptied)) {
+        if live && let Some(deletion) = self.removed(key, version.time, superseded, at) {
+            match self.offer(key, deletion) {
                 Offered::More => {}
                 stop => return stop,
             }
@@ -679,6 +699,16 @@ impl<'a> PastCursor<'a> {
             }
         }
     }
+}
+
+/// The keys in `Head` of a table's rows from `start` to before `end`.
+pub(super) fn head_bounds(table: TableId, start: &[u8], end: Option<&[u8]>) -> (Bytes, Option<Bytes>) {
+    let end = match (end, table.0.checked_add(1)) {
+        (Some(end), _) => Some(codec::head_key(table, end)),
+        (None, Some(next)) => Some(codec::head_key(TableId(next), &[])),
+        (None, None) => None,
+    };
+    (codec::head_key(table, start), end)
 }
 
 /// The placeholder value for keys-only scans.

@@ -22,7 +22,7 @@ use skein_cell::ScanRequest;
 use skein_model::apps::{Provenance, RecordKey};
 use skein_model::limits::VALUE_BYTES_MAX;
 use skein_model::system_tables::IDEMPOTENCY_RECORDS;
-use skein_model::{CellVersion, Expect, RowOp, WriteOp};
+use skein_model::{Attachment, CellVersion, RowOp, WriteOp};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -290,7 +290,7 @@ impl Apps {
         for (row, op) in &mut draft.writes {
             // A write to a group is never repeated, so its triggers fire only once.
             if state.apps.triggers.iter().any(|it| it.table == row.0) && precedents.range_of(row).is_none() {
-                op.expect.push(Expect::CausedBy(Box::new(*transaction)));
+                op.attached.push(Attachment::CausedBy(Box::new(*transaction)));
             }
         }
         precedents.new_records(draft, output, others).into_iter().for_each(|op| draft.write(op));

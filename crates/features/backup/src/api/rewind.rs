@@ -12,7 +12,8 @@ use skein_model::large::{CHUNK_BYTES, LARGE_BYTES_MAX};
 use skein_model::limits::VALUE_BYTES_MAX;
 use skein_model::system_tables::BULK_DELETIONS;
 use skein_model::{
-    BulkDeletion, ContentType, Expect, KeyRange, Pick, Refusal, RowOp, TableId, Ttl, TxClock, Value, WriteOp,
+    Attachment, BulkDeletion, ContentType, Expect, KeyRange, Pick, Refusal, RowOp, TableId, Ttl, TxClock,
+    Value, WriteOp,
 };
 use skein_server::View;
 use skein_server::handlers::row::{aborted, unchanged};
@@ -302,7 +303,7 @@ impl<'a> Differences<'a> {
         if self.is_dry_run {
             return Ok(());
         }
-        op.expect.extend(self.skips_triggers.then_some(Expect::NoTriggers));
+        op.attached.extend(self.skips_triggers.then_some(Attachment::NoTriggers));
         self.bytes += op.key.len() + if let WriteOp::Update(value) = &op.op { value.bytes.len() } else { 0 };
         self.ops.push(op);
         if ROWS_AT_ONCE <= self.ops.len() || BYTES_AT_ONCE <= self.bytes {
@@ -326,7 +327,7 @@ impl<'a> Differences<'a> {
             };
             let (Refusal::Stale { op, .. } | Refusal::Change { op, .. }) = refusal else { break aborted() };
             let Some(refused) = rest.get(op as usize) else { break aborted() };
-            let is_unconditional = refused.expect.iter().all(|it| *it == Expect::NoTriggers);
+            let is_unconditional = refused.expect.is_empty();
             match refusal {
                 Refusal::Change { why, .. } if is_unconditional => {
                     let row = RowName { table: self.table, key: refused.key.clone() };

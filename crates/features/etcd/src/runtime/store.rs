@@ -11,7 +11,9 @@ use bytes::Bytes;
 use futures_util::future::{BoxFuture, join_all};
 use skein_cell::{Cell, RequestError, Scan, ScanRequest, ScanRow, TxOutcome, step_deadline};
 use skein_model::access::UserNumber;
-use skein_model::{CellVersion, Expect, KeyRange, RowOp, Slice, TableId, TxClock, Value, WriteOp, locked};
+use skein_model::{
+    Attachment, CellVersion, KeyRange, RowOp, Slice, TableId, TxClock, Value, WriteOp, locked,
+};
 use std::collections::VecDeque;
 use std::ops::Bound;
 use std::sync::{Arc, Mutex};
@@ -97,7 +99,7 @@ impl Store {
         adds_data: bool,
     ) -> std::result::Result<Option<TxClock>, RequestError> {
         if !adds_data && self.has_version_0_10() {
-            ops[0].expect.push(Expect::Upkeep);
+            ops[0].attached.push(Attachment::Upkeep);
         }
         self.cell.write_ops_as(author, ops, step_deadline()).await.map(TxOutcome::committed)
     }

@@ -26,7 +26,8 @@ use skein_model::access::{Action, TableRef};
 use skein_model::limits::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
 use skein_model::memory::write_weight;
 use skein_model::{
-    ContentType, Expect, Patch, PatchFault, Refusal, RowOp, Transaction, TxClock, TxId, Value, WriteOp,
+    Attachment, ContentType, Expect, Patch, PatchFault, Refusal, RowOp, Transaction, TxClock, TxId, Value,
+    WriteOp,
 };
 use std::pin::pin;
 use std::slice;
@@ -224,8 +225,10 @@ impl WriteOptions {
     }
 
     fn into_parts(self, row: &RowName, op: WriteOp) -> (Option<TxId>, Option<TxClock>, Vec<RowOp>) {
-        let WriteOptions { id, condition, expect, ttl, .. } = self;
-        (id, condition, vec![RowOp { expect, ..RowOp::new(row.table, row.key.clone(), op) }.with_ttl(ttl)])
+        let WriteOptions { id, condition, expect, ttl, stands_for, .. } = self;
+        let attached = stands_for.map_or_else(Vec::new, |digest| vec![Attachment::StandsFor(digest)]);
+        let op = RowOp { expect, attached, ..RowOp::new(row.table, row.key.clone(), op) };
+        (id, condition, vec![op.with_ttl(ttl)])
     }
 }
 
@@ -255,6 +258,7 @@ pub(crate) async fn write(
         expect: Conditions::of_write(headers, view.tag_scope(row.table))?,
         ttl: headers.ttl(view.expire(row.table), is_partial)?,
         creates: verb == Verb::Post,
+        stands_for: None,
     };
     if is_partial || headers.upload_complete.is_some() {
         return Box::pin(write_in_part(view, verb, (row, options), (path, query), headers, body)).await;
@@ -545,17 +549,7 @@ fn unmet(expect: &[Expect], condition: Option<TxClock>, latest: TxClock) -> Stri
         Some(Expect::NotAfter(_)) => {
             format!("changed at {latest}, after the timestamp in the condition. Nothing was written. {AGAIN}")
         }
-        Some(
-            Expect::NotBefore(_)
-            | Expect::Expired(_)
-            | Expect::Precedes(_)
-            | Expect::Reserved(_)
-            | Expect::StandsFor(_)
-            | Expect::CausedBy(_)
-            | Expect::NoTriggers
-            | Expect::Upkeep,
-        )
-        | None => format!(
+        Some(Expect::NotBefore(_) | Expect::Expired(_) | Expect::Precedes(_)) | None => format!(
             "does not meet the conditions of the request; its latest version is {latest}. Nothing was written. {AGAIN}"
         ),
     }

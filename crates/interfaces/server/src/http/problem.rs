@@ -339,6 +339,9 @@ impl From<RequestError> for Box<Problem> {
             ),
             RequestError::Filling { .. } => Problem::new(Kind::Filling, format!("{said}. Nothing changed."))
                 .retry_after(Duration::from_secs(1)),
+            RequestError::NotFinalized { .. } => {
+                Problem::new(Kind::NotUpgraded, format!("{said}. Nothing changed."))
+            }
             RequestError::NoAtlas => Problem::new(Kind::NoAtlas, format!("{said}. {NO_ATLAS_NEXT}")),
             RequestError::NotAdmitted { .. } => Problem::new(
                 Kind::NotInCell,

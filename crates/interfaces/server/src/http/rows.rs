@@ -35,6 +35,10 @@ pub struct WriteOptions {
     pub ttl: TtlRule,
     /// Whether the write requires that the row does not already have a value.
     pub creates: bool,
+    /// The digest that [identifies a retry](skein_model::Attachment::StandsFor), if the value
+    /// cannot.
+    #[serde(skip)]
+    pub stands_for: Option<u64>,
 }
 
 /// The additional response headers for replicated rows.

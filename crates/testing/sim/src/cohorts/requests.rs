@@ -7,9 +7,10 @@ use futures_util::StreamExt;
 use futures_util::future::{BoxFuture, LocalBoxFuture};
 use futures_util::stream::BoxStream;
 use serde::{Deserialize, Serialize};
-use skein_cohort::{Cohort, CutError, CutRequest, CutResponse, Outcome, RequestError, Room, find_cut};
+use skein_cohort::{Cohort, CutError, CutRequest, CutResponse, RequestError, Room, find_cut};
 use skein_model::{
-    HostId, Order, Pick, RaftGroupId, Refusal, Slice, StoreId, TableId, Transaction, TxClock, TxId, Window,
+    HostId, Order, Pick, RaftGroupId, Refusal, Slice, StoreId, TableId, Transaction, TxClock, TxId,
+    TxOutcome, Window,
 };
 use skein_raft::{MessageOrder, PeerError, Peers, ReplicaAddr};
 use skein_storage::rows::{ChunkBudget, Rows, ScanPosition, ScanSpec};
@@ -314,12 +315,12 @@ impl Inner {
 
 async fn answer(cohort: &Cohort, ask: Ask, deadline: Instant) -> Result<CohortResponse, RequestError> {
     let outcome = |outcome| match outcome {
-        Outcome::Committed(time) => CohortResponse::Committed(time),
-        Outcome::Refused(Refusal::Collision { .. }) => CohortResponse::Collision,
-        Outcome::Refused(Refusal::Stale { latest, .. }) => CohortResponse::Stale(latest),
+        TxOutcome::Committed(time) => CohortResponse::Committed(time),
+        TxOutcome::Refused(Refusal::Collision { .. }) => CohortResponse::Collision,
+        TxOutcome::Refused(Refusal::Stale { latest, .. }) => CohortResponse::Stale(latest),
         // Only counters are patched, and those patches always succeed.
-        Outcome::Refused(Refusal::Change { .. }) => CohortResponse::Collision,
-        Outcome::Aborted => CohortResponse::Aborted,
+        TxOutcome::Refused(Refusal::Change { .. }) => CohortResponse::Collision,
+        TxOutcome::Aborted => CohortResponse::Aborted,
     };
     Ok(match ask {
         Ask::Read { table, key, at } => {

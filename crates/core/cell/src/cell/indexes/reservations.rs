@@ -9,13 +9,14 @@
 use super::{IndexQuery, index_keys_of};
 use crate::cell::Cell;
 use crate::peer::index_builds::IndexCoverage;
-use crate::rules::api::TxOutcome;
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, try_join_all};
 use skein_cohort::RequestError;
 use skein_model::index::{UniqueReservation, Unreserved};
 use skein_model::system_tables::UNIQUE_RESERVATIONS;
-use skein_model::{Backoff, ContentType, Expect, Order, RowOp, Transaction, Ttl, TxId, Value, WriteOp};
+use skein_model::{
+    Attachment, Backoff, ContentType, Expect, Order, RowOp, Transaction, Ttl, TxId, TxOutcome, Value, WriteOp,
+};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
@@ -51,13 +52,18 @@ impl Cell {
             let rows = tx.ops.iter().enumerate().map(|(position, op)| ((op.table, op.key.clone()), position));
             let positions: BTreeMap<_, _> = rows.collect();
             let mut reservations = Vec::new();
+            let range_ops = Vec::from_iter(tx.ops.iter().filter(|op| op.range().is_some()));
             let op_of = |wanted: &Unreserved, key: &Bytes| {
-                Some(&tx.ops[*positions.get(&(wanted.table, key.clone()))?])
+                let deletes_row = |op: &&RowOp| {
+                    op.range()
+                        .is_some_and(|range| range.action.deletes() && range.contains(wanted.table, key))
+                };
+                let own = positions.get(&(wanted.table, key.clone())).map(|position| &tx.ops[*position]);
+                own.filter(|op| op.op.writes()).or_else(|| range_ops.iter().copied().find(deletes_row))
             };
             let timed_out = || RequestError::Unreserved { index_keys: index_keys.clone() };
             // The sequencer asks again for a reservation that predates the table's configuration.
-            let mut expects = tx.ops.iter().flat_map(|op| &op.expect);
-            let is_repeated = expects.any(|expect| matches!(expect, Expect::Reserved(_)));
+            let is_repeated = tx.ops.iter().flat_map(RowOp::reservations).next().is_some();
             let by_index = || index_keys.chunk_by(|a, b| a.index.rows == b.index.rows);
             let mut coverages = BTreeMap::new();
             for wanted in by_index() {
@@ -91,17 +97,15 @@ impl Cell {
             // two rows.
             let mut given = BTreeMap::new();
             for (position, op) in tx.ops.iter().enumerate() {
-                for expect in &op.expect {
-                    if let Expect::Reserved(reservation) = expect {
-                        given.entry((reservation.rows, reservation.index_key.clone())).or_insert(position);
-                    }
+                for reservation in op.reservations() {
+                    given.entry((reservation.rows, reservation.index_key.clone())).or_insert(position);
                 }
             }
             for (wanted, mut reservation) in index_keys.into_iter().zip(reservations) {
                 let Some(&position) = positions.get(&(wanted.table, wanted.key)) else { continue };
                 reservation.is_taken |=
                     *given.entry((reservation.rows, wanted.index_key)).or_insert(position) != position;
-                tx.ops[position].expect.push(Expect::Reserved(Box::new(reservation)));
+                tx.ops[position].attached.push(Attachment::Reserved(Box::new(reservation)));
             }
             Ok(tx)
         })

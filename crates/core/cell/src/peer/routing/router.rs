@@ -11,10 +11,10 @@ use crate::rules::wire::{
 };
 use skein_catalog::{CatalogLink as _, CatalogState};
 use skein_cohort::two_phase::TxQuery;
-use skein_cohort::{Cohort, MemoryTables, Outcome, Read, RequestError};
+use skein_cohort::{Cohort, MemoryTables, RequestError};
 use skein_model::probe::{self, Probe};
 use skein_model::version::next;
-use skein_model::{Backoff, HostId, RaftGroupId, Slice, TableId, TxClock, TxId};
+use skein_model::{Backoff, HostId, RaftGroupId, ReadReply, Slice, TableId, TxClock, TxId, TxOutcome};
 use skein_storage::rows::{ChunkBudget, ScanPosition, ScanRow, ScanSpec};
 use skein_transport::CallError;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -400,22 +400,22 @@ async fn execute(
             RowResponse::Handoff(hand_over(cohort, router.me, request, deadline).await?)
         }
         RowRequest::Read { table, key, at } => {
-            let Read { read_time, time, value, info } = cohort.read(table, &key, at, deadline).await?;
+            let ReadReply { read_time, time, value, info } = cohort.read(table, &key, at, deadline).await?;
             RowResponse::Read { read_time, time, value, info }
         }
         RowRequest::ExtendTtl(table, key, version) => {
             cohort.extend_ttl(table, key.clone(), version, deadline).await?;
-            let Read { read_time, time, value, info } = cohort.read(table, &key, None, deadline).await?;
+            let ReadReply { read_time, time, value, info } = cohort.read(table, &key, None, deadline).await?;
             RowResponse::Read { read_time, time, value, info }
         }
         RowRequest::ReadInMemory { table, key } => {
-            let Read { read_time, time, value, info } =
+            let ReadReply { read_time, time, value, info } =
                 cohort.read_in_memory(&router.memory_tables, table, &key, deadline).await?;
             RowResponse::Read { read_time, time, value, info }
         }
         RowRequest::WriteInMemory(write) => {
             let (outcome, changed) = cohort.write_in_memory(&router.memory_tables, &write, deadline).await?;
-            RowResponse::WrittenInMemory(outcome.into(), changed)
+            RowResponse::WrittenInMemory(outcome, changed)
         }
         RowRequest::Count { spec, position } => {
             let spec = ScanSpec::from(spec);
@@ -426,10 +426,10 @@ async fn execute(
             }
             RowResponse::Counted { rows, next: next.as_ref().map(Into::into) }
         }
-        RowRequest::Write(tx) => RowResponse::Written(cohort.write(tx, again, deadline).await?.into()),
+        RowRequest::Write(tx) => RowResponse::Written(cohort.write(tx, again, deadline).await?),
         RowRequest::TxStatus(id) => RowResponse::Status(match cohort.tx_status(id, deadline).await? {
-            Outcome::Committed(time) => TxStatus::Committed(time),
-            Outcome::Refused(_) | Outcome::Aborted => TxStatus::Aborted,
+            TxOutcome::Committed(time) => TxStatus::Committed(time),
+            TxOutcome::Refused(_) | TxOutcome::Aborted => TxStatus::Aborted,
         }),
         RowRequest::Begin { begin, timeout } => {
             RowResponse::TxState(cohort.begin(begin, timeout, deadline).await?)
@@ -553,6 +553,7 @@ pub(crate) fn attempt(error: RequestError, host: HostId) -> Attempt<RowResponse>
         | RequestError::WrittenElsewhere { .. }
         | RequestError::InGroup { .. }
         | RequestError::Filling { .. }
+        | RequestError::NotFinalized { .. }
         | RequestError::TableDropped { .. }
         | RequestError::MemoryTable { .. }
         | RequestError::LargerThanTable { .. }

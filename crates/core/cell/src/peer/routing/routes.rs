@@ -9,7 +9,8 @@
 use crate::rules::wire::RowRequest;
 use skein_catalog::CatalogState;
 use skein_cohort::{Cohort, RequestError};
-use skein_model::{HostId, RaftGroupId, Slice, TableId, Transaction, row_hash};
+use skein_model::planted::{self, Bug};
+use skein_model::{CellVersion, HostId, RaftGroupId, RangeOp, RowOp, Slice, TableId, Transaction, row_hash};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -125,7 +126,38 @@ impl Routes {
         let anchor = self.slice_for(tx.id.anchor());
         let group = self.group(anchor)?;
         let is_there = |slice_index: usize| slice_index == anchor || self.group(slice_index) == Some(group);
-        tx.ops.iter().all(|op| is_there(self.slice_for(row_hash(op.table, &op.key)))).then_some(anchor)
+        let has_rows_there = |op: &RowOp| match op.range() {
+            Some(range) => self.slice_indexes(range.slice).into_iter().all(is_there),
+            None => is_there(self.slice_for(row_hash(op.table, &op.key))),
+        };
+        tx.ops.iter().all(has_rows_there).then_some(anchor)
+    }
+
+    /// Locates an operation's rows. A range operation is divided into one for each slice.
+    pub(crate) fn divide(&self, op: &RowOp) -> Result<Vec<(Place, RowOp)>, RequestError> {
+        let Some(range) = op.range() else {
+            return Ok(vec![(self.place_at(row_hash(op.table, &op.key))?, op.clone())]);
+        };
+        let mut slice_indexes = self.slice_indexes(range.slice);
+        if self.state.resharding.is_some() && planted::is(Bug::ReshardedRange) {
+            slice_indexes.truncate(slice_indexes.len().div_ceil(2));
+        }
+        let part = |slice_index| {
+            let place = self.place(slice_index)?;
+            let slice = range.slice.both(place.slice).unwrap_or(range.slice);
+            Ok((place, RowOp { key: RangeOp { slice, ..range.clone() }.key(), ..op.clone() }))
+        };
+        slice_indexes.into_iter().map(part).collect()
+    }
+
+    /// Rejects an operation that the table or the cell version does not support.
+    #[inline]
+    pub(crate) fn check_supported(&self, op: &RowOp) -> Result<(), RequestError> {
+        let Some(range) = op.range() else { return self.check_on_disk(op.table) };
+        if !self.state.has(CellVersion::V0_10) {
+            return Err(RequestError::NotFinalized { feature: "operations on ranges".to_owned() });
+        }
+        self.check_on_disk(range.table)
     }
 
     /// Returns the location of a slice, or `None` if its rows span several groups.

@@ -47,6 +47,7 @@ fn errors() -> Vec<RequestError> {
         RequestError::TooLarge { detail: detail() },
         RequestError::Unreserved { index_keys: Vec::new() },
         RequestError::Filling { detail: detail() },
+        RequestError::NotFinalized { feature: detail() },
     ]
 }
 

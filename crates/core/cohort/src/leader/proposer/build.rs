@@ -7,13 +7,12 @@ use super::{OwnLeadership, Proposer};
 use crate::leader::lock_queue::{self, LockQueue};
 use crate::leader::sequencer::{OwnershipCommand, Sequencer, Verdict};
 use crate::replica::shared::{Reply, Waiter};
-use crate::rules::entry::Outcome;
 use crate::rules::error::RequestError;
 use crate::rules::two_phase::TxState;
 use bytes::Bytes;
 use skein_model::probe::{self, Probe};
 use skein_model::version::next;
-use skein_model::{Origin, Transaction, TxClock, TxId};
+use skein_model::{Origin, Transaction, TxClock, TxId, TxOutcome};
 use skein_storage::log::{InlineWrite, Reservation};
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -211,7 +210,8 @@ impl Proposer {
                 building.hands_over |=
                     matches!(command, OwnershipCommand::Freeze(_) | OwnershipCommand::Open { .. });
                 let pass = |time| self.shared.leader_state().clock.pass_commit(time);
-                let verdict = sequencer.change_ownership(pass, command);
+                let delay = sequencer.delay_for_ranges(command, &self.shared.rows().pending_ranges());
+                let verdict = delay.unwrap_or_else(|| sequencer.change_ownership(pass, command));
                 // An import that is waiting must not prolong a pause that another command began.
                 if !matches!(command, OwnershipCommand::Step { .. })
                     && let Verdict::TransactionsPending { .. } | Verdict::OwnershipChanged { sequence: 0 } =
@@ -243,7 +243,7 @@ impl Proposer {
                     self.shared.leader_state().clock.pass_horizon(horizon);
                 }
                 let sequence = sequencer.touch(horizons);
-                let outcome = Outcome::Aborted; // This value is never used.
+                let outcome = TxOutcome::Aborted; // This value is never used.
                 let id = TxId::from_be_bytes(&[]);
                 self.answer(sequencer, Verdict::Decided { outcome, sequence }, id, request.reply, building);
             }

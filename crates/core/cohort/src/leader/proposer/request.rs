@@ -9,8 +9,8 @@ use crate::rules::two_phase::{Begin, TxQuery, TxRequest};
 use skein_model::apps::EventKey;
 use skein_model::system_tables::{BULK_DELETIONS, MARKERS};
 use skein_model::{
-    Conflict, ContentType, Expect, LosingWrite, Marker, Origin, RowOp, TableId, Transaction, TxClock, TxId,
-    WriteOp,
+    Attachment, Conflict, ContentType, Expect, LosingWrite, Marker, Origin, RowOp, TableId, Transaction,
+    TxClock, TxId, WriteOp,
 };
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -238,7 +238,7 @@ impl Request {
         };
         let of_transaction = |tx: &Transaction| match tx.ops.last() {
             Some(op) if op.table == MARKERS => SpaceNeeded::Log,
-            _ if tx.ops.iter().all(adds_nothing) || tx.ops[0].expect.contains(&Expect::Upkeep) => {
+            _ if tx.ops.iter().all(adds_nothing) || tx.ops[0].attached.contains(&Attachment::Upkeep) => {
                 SpaceNeeded::Drive(SpaceUse::Upkeep)
             }
             _ => SpaceNeeded::Drive(SpaceUse::NewData),
@@ -276,11 +276,15 @@ pub(super) enum SpaceNeeded {
 
 /// The rows of a transaction, each with a flag that is set if the row is written.
 ///
-/// An additional pseudo-row represents each table as a whole. A table-level operation (marker)
-/// needs exclusive access to the pseudo-row, and all other operations need shared access, so later
-/// transactions cannot starve a marker.
+/// An additional pseudo-row represents each table as a whole. A marker or a range operation
+/// needs exclusive access to the pseudo-row, and all other operations need shared access, so
+/// neither kind can starve the other.
 pub(super) fn rows_of(tx: &Transaction) -> lock_queue::Rows {
-    let whole = |op: &RowOp| Marker::of(op.table, &op.key).map_or((op.table, false), |it| (it.table, true));
+    let whole = |op: &RowOp| {
+        let table =
+            Marker::of(op.table, &op.key).map(|marker| marker.table).or_else(|| Some(op.range()?.table));
+        table.map_or((op.table, false), |table| (table, true))
+    };
     let tables: BTreeSet<(TableId, bool)> = tx.ops.iter().map(whole).collect();
     let tables =
         tables.into_iter().map(|(table, writes)| ((MARKERS, table.0.to_be_bytes().to_vec().into()), writes));

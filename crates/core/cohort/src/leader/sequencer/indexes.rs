@@ -7,8 +7,8 @@ use skein_model::index::{Index, IndexKey, UniqueReservation, Unreserved};
 use skein_model::limits::INDEX_KEYS_MAX;
 use skein_model::planted::{self, Bug};
 use skein_model::{
-    Budget, Expect, Marker, Origin, OverBudget, PatchFault, Refusal, RowOp, TableState, Transaction, TxClock,
-    Value, VersionInfo, WriteOp, row_hash,
+    Budget, Marker, Origin, OverBudget, PatchFault, Refusal, RowOp, TableState, Transaction, TxClock, Value,
+    VersionInfo, WriteOp, row_hash,
 };
 use std::sync::Arc;
 
@@ -71,12 +71,13 @@ impl Indexed {
             WriteOp::Create(value) | WriteOp::Update(value) => {
                 // Apply the stricter checks only to new local values. A replicated write was
                 // already accepted by another cell, and an unchanged value may predate the index.
-                let is_new = Origin::is_local(op.origin) && old_value != Some(value);
+                let is_new = may_be_rejected(op) && old_value != Some(value);
                 match index_keys(indexes, Some(value), is_new, budget)? {
                     Ok(new) => {
                         let bytes = size(&new);
                         (Some(Ok(new)), bytes)
                     }
+                    Err(_) if op.backdated().is_some() => (Some(Ok(none())), 0),
                     Err((index, PatchFault::TooManyIndexKeys)) => return Ok(Err(too_many(index))),
                     Err((_, fault)) => (Some(Err(fault)), 0),
                 }
@@ -105,6 +106,12 @@ impl Indexed {
         let results = self.new.iter().chain(self.computed.iter().map(|(_, index_keys)| index_keys));
         results.flatten().map(|new| self.old.iter().zip(new).map(changed).sum::<usize>()).max().unwrap_or(0)
     }
+}
+
+/// Whether a write may still fail. A replicated write has been accepted by another cell, and a
+/// backdated one belongs to a transaction that has committed.
+fn may_be_rejected(op: &RowOp) -> bool {
+    Origin::is_local(op.origin) && op.backdated().is_none()
 }
 
 /// The maximum size of an index row in an entry, given the combined size of its index key and row
@@ -161,9 +168,7 @@ impl IndexChange {
             removed.for_each(|index_key| write(index_key, None));
             for index_key in new.iter().filter(|index_key| renews || old.binary_search(index_key).is_err()) {
                 write(index_key, Some(Marker::value()));
-                // Skip the uniqueness check for a replicated write. Another cell has already
-                // accepted the write, so this cell cannot reject it.
-                if !index.is_unique || !Origin::is_local(op.origin) || planted::is(Bug::UnreservedKey) {
+                if !index.is_unique || !may_be_rejected(op) || planted::is(Bug::UnreservedKey) {
                     continue;
                 }
                 // Ignore a reservation whose uniqueness check predates the table's current
@@ -191,14 +196,8 @@ impl IndexChange {
 
 /// The operation's latest reservation for an index key.
 fn reservation<'a>(op: &'a RowOp, index: &Index, index_key: &IndexKey) -> Option<&'a UniqueReservation> {
-    op.expect.iter().rev().find_map(|expect| match expect {
-        Expect::Reserved(reservation)
-            if reservation.rows == index.rows && reservation.index_key == *index_key =>
-        {
-            Some(&**reservation)
-        }
-        _ => None,
-    })
+    op.reservations()
+        .rfind(|reservation| reservation.rows == index.rows && reservation.index_key == *index_key)
 }
 
 impl Sequencer {

@@ -6,11 +6,11 @@
 //! which takes effect only if the release does.
 
 use super::{Latest, Observed, Plan, ProposedState, ProposedTx, Sequencer, Stop, Verdict, has_changes};
-use crate::rules::entry::{Intent, Outcome, Step, Write};
+use crate::rules::entry::{Intent, Step, Write};
 use crate::rules::lock_table::{Lock, PreparedTx};
 use crate::rules::two_phase::{Begin, TxDecision, TxKnowledge, TxQuery, TxRequest, TxState, rule};
 use skein_model::planted::{self, Bug};
-use skein_model::{Transaction, TxClock, TxId, WriteOp, row_hash};
+use skein_model::{Transaction, TxClock, TxId, TxOutcome, WriteOp, row_hash};
 use std::sync::Arc;
 
 /// The maximum number of undecided multi-cohort transactions in one cohort.
@@ -68,6 +68,7 @@ impl Sequencer {
             || self.applied <= observed.sequence
             || has_changes(tx)
             || !observed.indexed.is_empty()
+            || !observed.ranges.is_empty()
         {
             return;
         }
@@ -242,7 +243,7 @@ impl Sequencer {
             }
             // Record the outcome again. The record that was imported with the moved rows was
             // ignored, because this intent still existed.
-            TxDecision::Forget(time) => self.end_with(id, fingerprint, Outcome::Committed(time)),
+            TxDecision::Forget(time) => self.end_with(id, fingerprint, TxOutcome::Committed(time)),
             TxDecision::GiveUp(attempt) => {
                 let removed = self.unlock(id);
                 debug_assert!(
@@ -259,7 +260,7 @@ impl Sequencer {
     }
 
     /// Removes the transaction's intent and records an outcome without writes.
-    fn end_with(&mut self, id: &TxId, fingerprint: u64, outcome: Outcome) -> Verdict {
+    fn end_with(&mut self, id: &TxId, fingerprint: u64, outcome: TxOutcome) -> Verdict {
         if self.unlock(id).is_some() {
             self.open().0.step(&Step::Forgotten { id: id.clone() });
         }
@@ -351,7 +352,7 @@ impl Sequencer {
             return Verdict::TxState { standing: TxState::Nothing { given_up: 0 }, sequence: 0 };
         };
         let (fingerprint, attempt) = (intent.fingerprint, intent.attempt.number);
-        let outcome = Outcome::Committed(time);
+        let outcome = TxOutcome::Committed(time);
         let step = Step::Committed { id: id.clone(), fingerprint, attempt, time };
         let sequence = self.step(id, fingerprint, ProposedState::Decided(outcome.clone()), &step);
         for (row, lock) in &intent.rows {
@@ -388,7 +389,7 @@ impl Sequencer {
     pub fn resolve(&mut self, id: &TxId, observed: &Observed) -> Verdict {
         let question = TxRequest::Decide { owner: None };
         let about = id.anchor();
-        let asked = TxQuery { id: id.clone(), fingerprint: 0, question, outcome: Outcome::Aborted, about };
+        let asked = TxQuery { id: id.clone(), fingerprint: 0, question, outcome: TxOutcome::Aborted, about };
         match self.ask(|_| (), &asked, 0, observed) {
             Verdict::TxState { standing: TxState::Decided(outcome), sequence } => {
                 Verdict::Decided { outcome, sequence }

@@ -8,11 +8,11 @@
 //! records, because they may concern rows that the cohort already owned.
 
 use super::{ProposedState, ProposedTx, Sequencer, Verdict};
-use crate::rules::entry::Outcome;
 use crate::rules::lock_table::PreparedTx;
-use crate::rules::ownership::{ExportState, Ownership, OwnershipStep};
-use skein_model::{Marker, Refusal, Slice, TableId, Transaction, TxClock, TxId, row_hash};
-use skein_storage::rows::{TxOutcome, TxRecord};
+use crate::rules::ownership::{ExportState, Ownership, OwnershipStep, slice_of};
+use skein_model::ranges::PendingRanges;
+use skein_model::{Refusal, Slice, TableId, Transaction, TxClock, TxId, TxOutcome};
+use skein_storage::rows::{StoredOutcome, TxRecord};
 
 /// A requested ownership change.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -42,8 +42,7 @@ pub enum OwnershipCommand {
 
 /// Whether a write to this key affects any row in `slice`.
 fn concerns(slice: Slice, table: TableId, key: &[u8]) -> bool {
-    Marker::of(table, key)
-        .map_or_else(|| slice.contains(table, key), |marker| slice.both(marker.slice).is_some())
+    slice_of(table, key).map_or_else(|| slice.contains(table, key), |affected| slice.both(affected).is_some())
 }
 
 impl Sequencer {
@@ -61,11 +60,7 @@ impl Sequencer {
         if owned.is_whole() {
             return false;
         }
-        (is_anchor && !owned.has(tx.id.anchor()))
-            || tx.ops.iter().any(|op| match Marker::of(op.table, &op.key) {
-                Some(marker) => !owned.covers(marker.slice),
-                None => !owned.has(row_hash(op.table, &op.key)),
-            })
+        (is_anchor && !owned.has(tx.id.anchor())) || !tx.ops.iter().all(|op| owned.has_rows_of(op))
     }
 
     /// Whether the transaction must wait because a slice containing its rows or its outcome is
@@ -83,6 +78,15 @@ impl Sequencer {
     /// The ownership as of the latest proposed entry.
     pub fn proposed_ownership(&self) -> &Ownership {
         &self.ownership
+    }
+
+    /// Makes a freeze wait for the range operations on its slice. `pending` are those in the store,
+    /// which lacks any that have only been proposed.
+    pub fn delay_for_ranges(&self, command: &OwnershipCommand, pending: &PendingRanges) -> Option<Verdict> {
+        let OwnershipCommand::Freeze(OwnershipStep::Freeze { slice, .. }) = command else { return None };
+        let stored = pending.iter().filter(|range| range.op.slice.both(*slice).is_some()).count();
+        let held = stored + usize::from(self.applied < self.range_write);
+        (held != 0).then_some(Verdict::TransactionsPending { held })
     }
 
     /// Changes the ownership, if possible. `pass` must advance the clock past the timestamp that it
@@ -175,18 +179,18 @@ impl Sequencer {
                 continue;
             }
             let fate = match record.outcome {
-                TxOutcome::Committed(time) => ProposedState::Decided(Outcome::Committed(time)),
-                TxOutcome::Collision { op } => {
-                    ProposedState::Decided(Outcome::Refused(Refusal::Collision { op }))
+                StoredOutcome::Committed(time) => ProposedState::Decided(TxOutcome::Committed(time)),
+                StoredOutcome::Collision { op } => {
+                    ProposedState::Decided(TxOutcome::Refused(Refusal::Collision { op }))
                 }
-                TxOutcome::Stale { op, latest } => {
-                    ProposedState::Decided(Outcome::Refused(Refusal::Stale { op, latest }))
+                StoredOutcome::Stale { op, latest } => {
+                    ProposedState::Decided(TxOutcome::Refused(Refusal::Stale { op, latest }))
                 }
-                TxOutcome::Unchanged { op, why } => {
-                    ProposedState::Decided(Outcome::Refused(Refusal::Change { op, why }))
+                StoredOutcome::Unchanged { op, why } => {
+                    ProposedState::Decided(TxOutcome::Refused(Refusal::Change { op, why }))
                 }
-                TxOutcome::Aborted => ProposedState::Decided(Outcome::Aborted),
-                TxOutcome::GivenUp { attempt } => ProposedState::GivenUp(attempt),
+                StoredOutcome::Aborted => ProposedState::Decided(TxOutcome::Aborted),
+                StoredOutcome::GivenUp { attempt } => ProposedState::GivenUp(attempt),
             };
             let known = self.transactions.get(id).map(|known| &known.fate);
             let news = match (&fate, known) {

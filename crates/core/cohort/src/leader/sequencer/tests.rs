@@ -60,14 +60,14 @@ fn value(text: &str) -> Value {
 
 fn committed(verdict: &Verdict) -> TxClock {
     match verdict {
-        Verdict::Decided { outcome: Outcome::Committed(time), .. } => *time,
+        Verdict::Decided { outcome: TxOutcome::Committed(time), .. } => *time,
         other => panic!("should have committed: {other:?}"),
     }
 }
 
 fn refused(verdict: &Verdict) -> Refusal {
     match verdict {
-        Verdict::Decided { outcome: Outcome::Refused(refusal), .. } => refusal.clone(),
+        Verdict::Decided { outcome: TxOutcome::Refused(refusal), .. } => refusal.clone(),
         other => panic!("should have been refused: {other:?}"),
     }
 }
@@ -239,7 +239,7 @@ fn a_refusal_under_a_clients_id_is_recorded() {
     };
     let verdict = b.write(&tx, &seen);
     assert_eq!(refused(&verdict), Refusal::Collision { op: 0 });
-    assert_eq!(b.take().decisions[0].outcome, Outcome::Refused(Refusal::Collision { op: 0 }));
+    assert_eq!(b.take().decisions[0].outcome, TxOutcome::Refused(Refusal::Collision { op: 0 }));
 }
 
 #[test]
@@ -249,7 +249,7 @@ fn asking_first_aborts_the_write_that_comes_later() {
     tx.id_from_client = true;
     b.sequencer.resolve(&tx.id, &Observed::default());
     let verdict = b.write(&tx, &Observed::default());
-    assert_matches!(verdict, Verdict::Decided { outcome: Outcome::Aborted, .. });
+    assert_matches!(verdict, Verdict::Decided { outcome: TxOutcome::Aborted, .. });
     assert!(b.take().decisions[0].writes.is_empty());
 }
 
@@ -358,7 +358,7 @@ proptest! {
             let stale = tx.condition.is_some_and(|ct| step.ops.iter().any(|(r, op)|
                 *op != 0 && serial.get(r).is_some_and(|l| ct < l.time)));
             match verdict {
-                Verdict::Decided { outcome: Outcome::Committed(time), .. } => {
+                Verdict::Decided { outcome: TxOutcome::Committed(time), .. } => {
                     prop_assert!(!collides && !stale);
                     for (r, op) in &step.ops {
                         prop_assert!(serial.get(r).is_none_or(|l| l.time < time));
@@ -367,8 +367,8 @@ proptest! {
                         }
                     }
                 }
-                Verdict::Decided { outcome: Outcome::Refused(Refusal::Collision { .. }), .. } => prop_assert!(collides),
-                Verdict::Decided { outcome: Outcome::Refused(Refusal::Stale { .. }), .. } => prop_assert!(stale && !collides),
+                Verdict::Decided { outcome: TxOutcome::Refused(Refusal::Collision { .. }), .. } => prop_assert!(collides),
+                Verdict::Decided { outcome: TxOutcome::Refused(Refusal::Stale { .. }), .. } => prop_assert!(stale && !collides),
                 other => prop_assert!(false, "{:?}", other),
             }
             if step.new_entry && b.sequencer.take(TxClock(0)).is_some() {
@@ -390,7 +390,7 @@ fn the_refusal_of_a_transaction_that_may_come_again_is_recorded() {
     let tx = b.tx(vec![row("a", WriteOp::Create(value("1")))]);
     let verdict = b.sequencer.write(|_, _| unreachable!("it is refused"), &tx, true, 0, &live);
     assert_eq!(refused(&verdict), Refusal::Collision { op: 0 });
-    assert_eq!(b.take().decisions[0].outcome, Outcome::Refused(Refusal::Collision { op: 0 }));
+    assert_eq!(b.take().decisions[0].outcome, TxOutcome::Refused(Refusal::Collision { op: 0 }));
     // The duplicate arrives after the row has been deleted.
     let gone = Observed {
         sequence: 1,

@@ -5,7 +5,7 @@ use super::Observed;
 use crate::rules::entry::Write;
 use skein_model::apps::{ChangedValue, EventKey, Provenance, QueueId, RowChange};
 use skein_model::system_tables::{APP_CHANGED_VALUES, APP_EVENTS};
-use skein_model::{Expect, Origin, RowOp, TableState, TxClock, Value, VersionInfo, WriteOp};
+use skein_model::{Attachment, Expect, Origin, RowOp, TableState, TxClock, Value, VersionInfo, WriteOp};
 
 /// An operation whose table has a trigger.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -31,7 +31,7 @@ impl Fired {
     pub(crate) fn by(position: usize, op: &RowOp, state: &TableState) -> impl Iterator<Item = Fired> {
         let fires = op.op.writes()
             && (Origin::is_local(op.origin) || expires(op))
-            && !op.expect.contains(&Expect::NoTriggers);
+            && !op.attached.contains(&Attachment::NoTriggers);
         let value = match &op.op {
             WriteOp::Create(value) | WriteOp::Update(value) => value.bytes.len(),
             WriteOp::Change(_) => usize::MAX,
@@ -74,9 +74,10 @@ fn cause_of(op: &RowOp, time: TxClock) -> Option<Provenance> {
     if let Some(Origin { time: began, .. }) = op.origin.filter(|_| expires(op)) {
         return Some(Provenance { id: began.0.into(), seed: time.0.into(), began, is_in_every_cell: true });
     }
-    op.expect
-        .iter()
-        .find_map(|expect| if let Expect::CausedBy(cause) = expect { Some(**cause) } else { None })
+    op.attached.iter().find_map(|attachment| match attachment {
+        Attachment::CausedBy(cause) => Some(**cause),
+        _ => None,
+    })
 }
 
 fn expires(op: &RowOp) -> bool {

@@ -4,8 +4,7 @@
 //! value as live.
 
 use super::{Latest, Observed, Sequencer, Verdict};
-use crate::rules::entry::Outcome;
-use skein_model::{RowOp, TxClock, row_hash};
+use skein_model::{RowOp, TxClock, TxOutcome, row_hash};
 use skein_storage::rows::TtlExtension;
 
 impl Sequencer {
@@ -28,7 +27,7 @@ impl Sequencer {
         } else if observed.sequence < self.forgotten {
             return Verdict::Reread;
         }
-        let done = |sequence| Verdict::Decided { outcome: Outcome::Aborted, sequence };
+        let done = |sequence| Verdict::Decided { outcome: TxOutcome::Aborted, sequence };
         let (latest, entry) = self.latest(0, op, observed);
         // Do nothing if a concurrent reader has already extended the TTL since the lookup.
         let is_as_found = observed.rows.first().is_some_and(|found| found.ttl == latest.ttl);

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use skein_model::planted::{self, Bug};
 use skein_model::{TxClock, TxId};
 use skein_raft::MachineError;
-use skein_storage::rows::{Changes, Rows, TxOutcome, TxRecord};
+use skein_storage::rows::{Changes, Rows, StoredOutcome, TxRecord};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -40,7 +40,7 @@ impl Steps {
                 }
                 Step::GivenUp { id, fingerprint, attempt } => {
                     self.held.insert(id.clone(), None);
-                    let outcome = TxOutcome::GivenUp { attempt: *attempt };
+                    let outcome = StoredOutcome::GivenUp { attempt: *attempt };
                     let record = TxRecord { outcome, fingerprint: *fingerprint, decided_at: entry.ceiling };
                     self.given_up.insert(id.clone(), record);
                 }

@@ -116,7 +116,7 @@ impl Writer {
                 if held.is_some() {
                     entry.step(&Step::Forgotten { id: id.clone() });
                 }
-                entry.decision(&id, 3, &Outcome::Committed(now), 1);
+                entry.decision(&id, 3, &TxOutcome::Committed(now), 1);
                 entry.write(write.table, &write.key, write.value.as_ref(), &write.info);
                 self.over[at] = true;
             }
@@ -182,7 +182,7 @@ fn a_transaction_whose_first_attempt_came_to_nothing_is_found_to_have_ended() {
     // The transaction is abandoned and written in the same entry.
     writer.entry(&[(0, 1), (0, 3), (0, 4)]);
     let (_, locks, records) = after(&writer.entries, |_| 1);
-    assert_eq!((locks, records[0].outcome), (vec![], TxOutcome::Committed(TxClock(3))));
+    assert_eq!((locks, records[0].outcome), (vec![], StoredOutcome::Committed(TxClock(3))));
 }
 
 #[test]

@@ -141,7 +141,7 @@ impl World {
 
     /// Executes a request that has only one possible result.
     fn ask(&self, to: usize, question: &TxRequest, fingerprint: u64) -> (World, SiteReply<u8>) {
-        self.execute(to, question, fingerprint, &Outcome::Aborted).remove(0)
+        self.execute(to, question, fingerprint, &TxOutcome::Aborted).remove(0)
     }
 
     /// Executes a request and returns all possible results. `outcome` is recorded if the request
@@ -151,7 +151,7 @@ impl World {
         to: usize,
         question: &TxRequest,
         fingerprint: u64,
-        outcome: &Outcome,
+        outcome: &TxOutcome,
     ) -> Vec<(World, SiteReply<u8>)> {
         let mut world = self.clone();
         let known = &mut world.known[to];
@@ -195,18 +195,18 @@ impl World {
             TxDecision::Commit(time) => {
                 let attempt = known.attempt.take().unwrap();
                 assert_eq!(attempt.prepared.is_some(), self.sites[to].rows, "a part is missing: {self:#?}");
-                known.decided = Some(Outcome::Committed(time));
+                known.decided = Some(TxOutcome::Committed(time));
                 if self.sites[to].rows {
                     assert_eq!(world.written[to].replace(time), None, "it is written twice: {self:#?}");
                 }
                 world.commit(time, self.known[to].fingerprint);
-                TxState::Decided(Outcome::Committed(time))
+                TxState::Decided(TxOutcome::Committed(time))
             }
             TxDecision::Forget(time) => {
                 assert_eq!(world.written[to], Some(time), "what is to be written is forgotten: {self:#?}");
                 known.attempt = None;
-                known.decided = Some(Outcome::Committed(time));
-                TxState::Decided(Outcome::Committed(time))
+                known.decided = Some(TxOutcome::Committed(time));
+                TxState::Decided(TxOutcome::Committed(time))
             }
             TxDecision::GiveUp(attempt) => {
                 known.attempt = None;
@@ -252,7 +252,7 @@ impl World {
             }
             NextStep::End(end) => {
                 match end {
-                    End::Committed { time, .. } | End::Decided(Outcome::Committed(time)) => {
+                    End::Committed { time, .. } | End::Decided(TxOutcome::Committed(time)) => {
                         self.commit(time, self.fingerprint_of(at));
                     }
                     End::Decided(_) | End::Failed(_) => self.finish(None),
@@ -278,7 +278,7 @@ impl World {
         for request in &self.requests {
             let question = &self.questions[usize::from(request.ticket)];
             let ending = self.running[request.from].as_ref().and_then(|it| it.core.ending().cloned());
-            let outcome = ending.unwrap_or(Outcome::Aborted);
+            let outcome = ending.unwrap_or(TxOutcome::Aborted);
             let mut carried_out =
                 self.execute(request.to, question, self.fingerprint_of(request.from), &outcome);
             if self.faults.moved != 0 && matches!(question, TxRequest::Begin { .. }) {
@@ -411,7 +411,7 @@ impl World {
 
     fn record(mut self, reply: SiteReply<u8>, all: &mut Vec<World>) {
         self.look = match reply {
-            SiteReply::TxState(TxState::Decided(Outcome::Committed(time))) => {
+            SiteReply::TxState(TxState::Decided(TxOutcome::Committed(time))) => {
                 self.look.map(|look| Look { commit: Some(Some(time)), ..look })
             }
             SiteReply::TxState(TxState::Decided(_) | TxState::GivenUp(_)) => {
@@ -430,7 +430,7 @@ impl World {
         match self.outcome {
             Some(Some(time)) => {
                 let kept = |known: &TxKnowledge| match &known.decided {
-                    Some(outcome) => *outcome == Outcome::Committed(time),
+                    Some(outcome) => *outcome == TxOutcome::Committed(time),
                     None => known.attempt.is_some() && Some(known.fingerprint) == self.winner,
                 };
                 assert!(kept(anchor), "the home forgot a committed transaction: {self:#?}");

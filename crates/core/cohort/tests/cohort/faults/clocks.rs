@@ -8,8 +8,7 @@ use crate::faults::machine::{
 };
 use crate::faults::survive::assert_survived;
 use crate::faults::workload::Plan;
-use skein_cohort::Outcome;
-use skein_model::TxClock;
+use skein_model::{TxClock, TxOutcome};
 use std::assert_matches;
 
 #[test]
@@ -34,7 +33,7 @@ fn times_rise_and_reads_repeat_through_restarts_with_the_clock_an_hour_back_and_
             let cohort = machine.start().await;
             for step in 0..6 {
                 number += 1;
-                let Outcome::Committed(time) =
+                let TxOutcome::Committed(time) =
                     journal.write(&cohort, put(number, "k", &number.to_string()), soon()).await.unwrap()
                 else {
                     panic!("a plain put is committed")
@@ -72,7 +71,8 @@ fn a_read_at_a_named_time_is_repeatable_after_a_crash_with_the_clock_set_back() 
     machine.set_wall(EPOCH - HOUR);
     on_runtime(async {
         let cohort = machine.start().await;
-        let Outcome::Committed(time) = cohort.write(put(2, "k", "two"), false, soon()).await.unwrap() else {
+        let TxOutcome::Committed(time) = cohort.write(put(2, "k", "two"), false, soon()).await.unwrap()
+        else {
             panic!("a plain put is committed")
         };
         assert!(promised < time);
@@ -120,8 +120,8 @@ fn a_read_beside_a_write_that_a_crash_takes_away_is_repeatable_too() {
         crashed.set_wall(EPOCH);
         on_runtime(async {
             let cohort = crashed.start().await;
-            assert_eq!(cohort.tx_status(id(2), soon()).await.unwrap(), Outcome::Aborted);
-            let Outcome::Committed(time) = cohort.write(put(3, "k", "three"), false, soon()).await.unwrap()
+            assert_eq!(cohort.tx_status(id(2), soon()).await.unwrap(), TxOutcome::Aborted);
+            let TxOutcome::Committed(time) = cohort.write(put(3, "k", "three"), false, soon()).await.unwrap()
             else {
                 panic!("a plain put is committed")
             };
@@ -155,7 +155,8 @@ fn a_chunk_is_read_at_a_time_that_a_leader_a_day_ahead_promised() {
         let (rows, next) = cohort.scan_chunk(spec, from, budget, soon()).await.unwrap();
         assert_eq!((rows.len(), next), (1, None));
         // The read is repeatable, because later writes get later timestamps.
-        let Outcome::Committed(time) = cohort.write(put(2, "k", "two"), false, soon()).await.unwrap() else {
+        let TxOutcome::Committed(time) = cohort.write(put(2, "k", "two"), false, soon()).await.unwrap()
+        else {
             panic!("a plain put is committed")
         };
         assert!(until < time);

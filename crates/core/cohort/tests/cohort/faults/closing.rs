@@ -3,7 +3,8 @@
 use crate::faults::journal::Journal;
 use crate::faults::machine::{Machine, on_runtime, put, seeds, soon};
 use crate::faults::survive::assert_survived;
-use skein_cohort::{Outcome, RequestError};
+use skein_cohort::RequestError;
+use skein_model::TxOutcome;
 use skein_raft::Timing;
 use skein_storage::engine::Engine;
 use std::assert_matches;
@@ -66,7 +67,7 @@ fn a_close_still_waits_for_a_write_after_the_process_was_paused() {
             tokio::join!(cohort.close(Duration::from_secs(60)), pause);
         };
         let (outcome, ()) = tokio::join!(write, close);
-        assert_matches!(outcome, Ok(Outcome::Committed(_)));
+        assert_matches!(outcome, Ok(TxOutcome::Committed(_)));
     });
 }
 

@@ -1,8 +1,7 @@
 //! A cohort's role in choosing a single timestamp for a multi-cohort scan.
 
 use crate::faults::machine::{EPOCH, Machine, SECOND, TABLE, on_runtime, put, soon};
-use skein_cohort::Outcome;
-use skein_model::{Slice, TxClock};
+use skein_model::{Slice, TxClock, TxOutcome};
 use std::time::Duration;
 
 const NO_LULL: Duration = Duration::ZERO;
@@ -17,7 +16,8 @@ fn what_is_written_after_a_raise_is_later_though_the_clock_is_far_behind_and_the
         assert!(cohort.present().unwrap() < at);
         let term = cohort.raise_to(at, NO_LULL, soon()).await.unwrap();
         assert!(cohort.has_shown_nothing_after(at, term, true, Slice::ALL, soon()).await.unwrap());
-        let Outcome::Committed(first) = cohort.write(put(1, "k", "one"), false, soon()).await.unwrap() else {
+        let TxOutcome::Committed(first) = cohort.write(put(1, "k", "one"), false, soon()).await.unwrap()
+        else {
             panic!("a plain put is committed")
         };
         first
@@ -26,7 +26,7 @@ fn what_is_written_after_a_raise_is_later_though_the_clock_is_far_behind_and_the
     let machine = machine.crashed_losing_all();
     on_runtime(async {
         let cohort = machine.start().await;
-        let Outcome::Committed(second) = cohort.write(put(2, "k", "two"), false, soon()).await.unwrap()
+        let TxOutcome::Committed(second) = cohort.write(put(2, "k", "two"), false, soon()).await.unwrap()
         else {
             panic!("a plain put is committed")
         };
@@ -39,7 +39,7 @@ fn a_write_that_was_acknowledged_later_is_told_of_and_so_is_another_term() {
     let machine = Machine::new();
     on_runtime(async {
         let cohort = machine.start().await;
-        let Outcome::Committed(before) = cohort.write(put(1, "k", "one"), false, soon()).await.unwrap()
+        let TxOutcome::Committed(before) = cohort.write(put(1, "k", "one"), false, soon()).await.unwrap()
         else {
             panic!("a plain put is committed")
         };

@@ -7,8 +7,10 @@ use bytes::Bytes;
 use skein_cohort::change_log::ChangeLogScope;
 use skein_cohort::ownership::ExportState;
 use skein_cohort::two_phase::{Begin, Stage, TxRequest, TxState};
-use skein_cohort::{Attempt, Cohort, ExportStart, Outcome, RequestError};
-use skein_model::{RaftGroupId, RowOp, Slice, Transaction, TxClock, TxId, Value, WriteOp, row_hash};
+use skein_cohort::{Attempt, Cohort, ExportStart, RequestError};
+use skein_model::{
+    RaftGroupId, RowOp, Slice, Transaction, TxClock, TxId, TxOutcome, Value, WriteOp, row_hash,
+};
 use skein_raft::{Load, Throttle};
 use std::assert_matches;
 use std::collections::BTreeMap;
@@ -166,7 +168,7 @@ impl Carrier {
 struct Writes {
     /// The acknowledged versions of each row.
     versions: BTreeMap<String, BTreeMap<TxClock, Option<Value>>>,
-    outcomes: Vec<(Transaction, Outcome)>,
+    outcomes: Vec<(Transaction, TxOutcome)>,
     /// The latest timestamp at which each row was read.
     promised: BTreeMap<String, TxClock>,
     writes: u64,
@@ -208,7 +210,7 @@ impl Writes {
         for cohort in cohorts {
             match cohort.write(tx.clone(), false, soon()).await {
                 Ok(outcome) => {
-                    let Outcome::Committed(time) = outcome else { panic!("{outcome:?}") };
+                    let TxOutcome::Committed(time) = outcome else { panic!("{outcome:?}") };
                     assert!(self.promised.get(&key).is_none_or(|promised| *promised < time), "{key}");
                     self.versions.entry(key).or_default().insert(time, value);
                     self.outcomes.push((tx, outcome));
@@ -414,10 +416,10 @@ fn a_seal_waits_until_a_transaction_over_several_cohorts_has_ended() {
             id: tx.id.clone(),
             fingerprint: 0,
             question: TxRequest::Settle { attempt: 1, commit: Some(time) },
-            outcome: Outcome::Aborted,
+            outcome: TxOutcome::Aborted,
             about,
         };
-        assert_eq!(from.ask(asked, soon()).await, Ok(TxState::Decided(Outcome::Committed(time))));
+        assert_eq!(from.ask(asked, soon()).await, Ok(TxState::Decided(TxOutcome::Committed(time))));
         assert_eq!(from.freeze(of, soon()).await, Err(RequestError::TransactionsPending { held: 1 }));
         // The anchor keeps its participant list until all participants know the outcome.
         from.settled(tx.id.clone(), true, soon()).await.unwrap();
@@ -427,7 +429,7 @@ fn a_seal_waits_until_a_transaction_over_several_cohorts_has_ended() {
         carrier.go_all_the_way(&from, &to).await;
         let read = to.read(TABLE, key.as_bytes(), None, soon()).await.unwrap();
         assert_eq!((read.time, read.value), (time, Some(json("held"))));
-        assert_eq!(to.tx_status(tx.id, soon()).await, Ok(Outcome::Committed(time)));
+        assert_eq!(to.tx_status(tx.id, soon()).await, Ok(TxOutcome::Committed(time)));
     });
 }
 

@@ -1,7 +1,7 @@
 //! The events that a cohort's clients observed, in order.
 
-use skein_cohort::{Cohort, Outcome, Read, RequestError};
-use skein_model::{Transaction, TxClock, TxId};
+use skein_cohort::{Cohort, RequestError};
+use skein_model::{ReadReply, Transaction, TxClock, TxId, TxOutcome};
 use std::sync::{Arc, Mutex};
 use tokio::time::Instant;
 
@@ -12,9 +12,9 @@ pub enum Event {
     /// The transaction is about to be sent.
     Sent(Transaction),
     /// A transaction's outcome, as returned to its writer or to a status request.
-    Answered(TxId, Outcome),
+    Answered(TxId, TxOutcome),
     /// The result of reading a row.
-    Found(String, Read),
+    Found(String, ReadReply),
 }
 
 /// An event journal. Clones share the same state.
@@ -41,7 +41,7 @@ impl Journal {
         cohort: &Cohort,
         tx: Transaction,
         deadline: Instant,
-    ) -> Result<Outcome, RequestError> {
+    ) -> Result<TxOutcome, RequestError> {
         self.add(Event::Sent(tx.clone()));
         let id = tx.id.clone();
         let outcome = cohort.write(tx, false, deadline).await?;
@@ -54,7 +54,7 @@ impl Journal {
         cohort: &Cohort,
         id: TxId,
         deadline: Instant,
-    ) -> Result<Outcome, RequestError> {
+    ) -> Result<TxOutcome, RequestError> {
         let outcome = cohort.tx_status(id.clone(), deadline).await?;
         self.add(Event::Answered(id, outcome.clone()));
         Ok(outcome)
@@ -66,7 +66,7 @@ impl Journal {
         key: &str,
         at: Option<TxClock>,
         deadline: Instant,
-    ) -> Result<Read, RequestError> {
+    ) -> Result<ReadReply, RequestError> {
         let read = cohort.read(TABLE, key.as_bytes(), at, deadline).await?;
         self.add(Event::Found(key.to_owned(), read.clone()));
         Ok(read)

@@ -3,8 +3,8 @@
 
 use crate::faults::machine::{Machine, Random, TABLE, json, op, put, seeds, soon, tx};
 use skein_check::linear::{Action, RowCall, Version, check};
-use skein_cohort::{Cohort, Outcome};
-use skein_model::{Expect, Refusal, TxClock, WriteOp};
+use skein_cohort::Cohort;
+use skein_model::{Expect, Refusal, TxClock, TxOutcome, WriteOp};
 use std::collections::BTreeMap;
 use std::future::Future;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -43,9 +43,9 @@ async fn client(machine: Machine, cohort: Cohort, recorder: Recorder, seed: u64,
         let mut tx = put(number, key, &format!("{number}"));
         tx.id_from_client = random.one_in(2);
         let invoked = recorder.tick();
-        let committed = |outcome: &Outcome| match outcome {
-            Outcome::Committed(time) => Some(*time),
-            Outcome::Refused(_) | Outcome::Aborted => None,
+        let committed = |outcome: &TxOutcome| match outcome {
+            TxOutcome::Committed(time) => Some(*time),
+            TxOutcome::Refused(_) | TxOutcome::Aborted => None,
         };
         match random.below(12) {
             0..=3 => {
@@ -75,8 +75,8 @@ async fn client(machine: Machine, cohort: Cohort, recorder: Recorder, seed: u64,
                 tx.ops[0].expect = vec![Expect::VersionIn(vec![known])];
                 let outcome = cohort.write(tx, false, soon()).await.unwrap();
                 let (result, at) = match &outcome {
-                    Outcome::Committed(time) => (Ok(time.0), *time),
-                    Outcome::Refused(Refusal::Stale { latest, .. }) => (Err(latest.0), TxClock::ZERO),
+                    TxOutcome::Committed(time) => (Ok(time.0), *time),
+                    TxOutcome::Refused(Refusal::Stale { latest, .. }) => (Err(latest.0), TxClock::ZERO),
                     other => panic!("{other:?}"),
                 };
                 recorder.add(key, invoked, Action::WriteIf { expected: known.0, result }, at);

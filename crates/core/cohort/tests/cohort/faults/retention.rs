@@ -2,8 +2,10 @@
 
 use crate::faults::machine::{DAY, EPOCH, Machine, TABLE, json, on_runtime, op, put, soon, tx};
 use bytes::Bytes;
-use skein_cohort::{Cohort, Outcome, RequestError, Scan, ScanOptions};
-use skein_model::{Expect, Pick, Refusal, Retain, RowOp, Slice, TableId, Transaction, TxClock, WriteOp};
+use skein_cohort::{Cohort, RequestError, Scan, ScanOptions};
+use skein_model::{
+    Expect, Pick, Refusal, Retain, RowOp, Slice, TableId, Transaction, TxClock, TxOutcome, WriteOp,
+};
 use skein_storage::rows::{ChunkBudget, Rows};
 use std::assert_matches;
 use std::collections::BTreeMap;
@@ -14,7 +16,7 @@ const KEYS: [&str; 6] = ["a", "b", "c", "d", "e", "f"];
 async fn write_all(cohort: &Cohort, first: u64, value: &str) -> TxClock {
     let ops = KEYS.map(|key| op(key, WriteOp::Update(json(value))));
     match cohort.write(tx(first, ops.to_vec()), false, soon()).await.unwrap() {
-        Outcome::Committed(time) => time,
+        TxOutcome::Committed(time) => time,
         other => panic!("{other:?}"),
     }
 }
@@ -207,7 +209,7 @@ fn whoever_saw_a_row_is_told_that_it_is_gone_though_its_deletion_is_forgotten() 
         let by_date = tx(5, vec![RowOp { expect: vec![Expect::NotAfter(seen)], ..again() }]);
         for transaction in [by_condition, by_date] {
             let outcome = cohort.write(transaction, false, soon()).await.unwrap();
-            assert_matches!(outcome, Outcome::Refused(Refusal::Stale { .. }));
+            assert_matches!(outcome, TxOutcome::Refused(Refusal::Stale { .. }));
         }
     });
 }

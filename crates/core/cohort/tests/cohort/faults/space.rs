@@ -3,8 +3,8 @@
 use crate::faults::journal::Journal;
 use crate::faults::machine::{Machine, after_millis, id, json, on_runtime, op, put, soon, tx, until};
 use crate::faults::survive::{assert_survived, check};
-use skein_cohort::{Cohort, Outcome, RequestError};
-use skein_model::WriteOp;
+use skein_cohort::{Cohort, RequestError};
+use skein_model::{TxOutcome, WriteOp};
 use skein_storage::engine::Engine;
 use std::assert_matches;
 use std::sync::atomic::Ordering;
@@ -164,7 +164,7 @@ fn a_full_store_keeps_what_the_log_has_refuses_more_and_catches_up_when_there_is
 
         machine.engine.set_full(false);
         let status = until_there_is_room(|| journal.status(&cohort, id(2), soon())).await;
-        assert_matches!(status, Outcome::Committed(_));
+        assert_matches!(status, TxOutcome::Committed(_));
         journal.write(&cohort, put(9, "c", "after"), soon()).await.unwrap();
         cohort.checkpoint().await.unwrap();
         let (events, crashed) = (journal.events(), machine.crashed(5));

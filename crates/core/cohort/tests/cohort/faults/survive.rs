@@ -3,8 +3,8 @@
 use crate::faults::journal::Event;
 use crate::faults::machine::{Machine, TABLE, id, on_runtime, put, soon};
 use bytes::Bytes;
-use skein_cohort::{Cohort, Outcome, ScanOptions};
-use skein_model::{Pick, Slice, Transaction, TxClock, TxId, Value, WriteOp};
+use skein_cohort::{Cohort, ScanOptions};
+use skein_model::{Pick, Slice, Transaction, TxClock, TxId, TxOutcome, Value, WriteOp};
 use skein_storage::rows::ChunkBudget;
 use std::collections::{BTreeMap, HashMap};
 
@@ -64,13 +64,13 @@ pub async fn check(cohort: &Cohort, seen: &[Event], all: &[Event], what: &str) {
             sent.insert(tx.id.clone(), tx);
         }
     }
-    let mut answered: HashMap<TxId, Outcome> = HashMap::new();
+    let mut answered: HashMap<TxId, TxOutcome> = HashMap::new();
     let mut latest = TxClock::ZERO;
     for event in seen {
         match event {
             Event::Sent(_) => {}
             Event::Answered(id, outcome) => {
-                if let Outcome::Committed(time) = outcome {
+                if let TxOutcome::Committed(time) = outcome {
                     latest = latest.max(*time);
                 }
                 let before = answered.insert(id.clone(), outcome.clone());
@@ -109,7 +109,7 @@ pub async fn check(cohort: &Cohort, seen: &[Event], all: &[Event], what: &str) {
                 let valued = writes.iter().find_map(|(k, v)| v.as_ref().map(|v| (k, &v.bytes)));
                 if let Some(row) = valued {
                     let present = by_row.get(&row).copied();
-                    let committed = if let Outcome::Committed(time) = status { Some(time) } else { None };
+                    let committed = if let TxOutcome::Committed(time) = status { Some(time) } else { None };
                     assert_eq!(committed, present, "{what}: {id} is {status:?}, its row has {present:?}");
                 }
             }
@@ -119,7 +119,7 @@ pub async fn check(cohort: &Cohort, seen: &[Event], all: &[Event], what: &str) {
     // New writes get later timestamps than everything observed and everything stored.
     let newest = found.last_key_value().map_or(TxClock::ZERO, |(time, _)| *time);
     let outcome = cohort.write(put(u64::MAX, "a", "after"), false, soon()).await.unwrap();
-    let Outcome::Committed(time) = outcome else { panic!("{what}: a plain put got {outcome:?}") };
+    let TxOutcome::Committed(time) = outcome else { panic!("{what}: a plain put got {outcome:?}") };
     assert!(latest < time && newest < time, "{what}: {time} after {latest} was seen and {newest} written");
     assert_eq!(
         cohort.write(put(u64::MAX, "a", "after"), false, soon()).await.unwrap(),
@@ -136,12 +136,12 @@ pub async fn check(cohort: &Cohort, seen: &[Event], all: &[Event], what: &str) {
 fn assert_each_whole(
     found: &BTreeMap<TxClock, Writes>,
     sent: &HashMap<TxId, &Transaction>,
-    answered: &HashMap<TxId, Outcome>,
+    answered: &HashMap<TxId, TxOutcome>,
     what: &str,
 ) {
     let mut committed: HashMap<TxClock, &TxId> = HashMap::new();
     for (id, outcome) in answered {
-        let Outcome::Committed(time) = outcome else { continue };
+        let TxOutcome::Committed(time) = outcome else { continue };
         let twice = committed.insert(*time, id);
         assert!(twice.is_none(), "{what}: {id} and {twice:?} both have the time {time}");
         let Some(tx) = sent.get(id) else { panic!("{what}: {id} is committed and was never sent") };

@@ -4,8 +4,8 @@
 use crate::faults::machine::{HeldSyncs, Machine, TABLE, after_millis, json, on_runtime, op, put, soon, tx};
 use futures_util::future::join_all;
 use skein_cohort::two_phase::{Begin, TxQuery, TxRequest, TxState};
-use skein_cohort::{Cohort, ExpiryCursor, Outcome, RequestError};
-use skein_model::{RowOp, Ttl, TxClock, TxId, WriteOp, row_hash};
+use skein_cohort::{Cohort, ExpiryCursor, RequestError};
+use skein_model::{RowOp, Ttl, TxClock, TxId, TxOutcome, WriteOp, row_hash};
 use std::assert_matches;
 use std::time::{Duration, Instant};
 
@@ -23,7 +23,7 @@ async fn unlock(cohort: &Cohort, id: TxId) {
     let a = op("a", WriteOp::Delete);
     let question = TxRequest::Settle { attempt: 1, commit: None };
     let about = row_hash(a.table, &a.key);
-    let asked = TxQuery { id, fingerprint: 0, question, outcome: Outcome::Aborted, about };
+    let asked = TxQuery { id, fingerprint: 0, question, outcome: TxOutcome::Aborted, about };
     assert_eq!(cohort.ask(asked, soon()).await, Ok(TxState::GivenUp(1)));
 }
 
@@ -68,7 +68,7 @@ fn all_who_waited_for_one_row_have_their_turn_when_it_is_unlocked() {
         let (outcomes, ()) =
             tokio::time::timeout_at(after_millis(20_000), all).await.expect("a request is still waiting");
         for outcome in outcomes {
-            assert_matches!(outcome, Ok(Outcome::Committed(_)));
+            assert_matches!(outcome, Ok(TxOutcome::Committed(_)));
         }
     });
 }
@@ -85,7 +85,7 @@ fn copies_of_a_request_that_waited_together_are_carried_out_once() {
         };
         let copies = join_all((0..4).map(|_| create()));
         let (outcomes, ()) = futures_util::future::join(copies, unlocked).await;
-        assert_matches!(outcomes[0], Ok(Outcome::Committed(_)), "{outcomes:?}");
+        assert_matches!(outcomes[0], Ok(TxOutcome::Committed(_)), "{outcomes:?}");
         assert!(outcomes.iter().all(|outcome| *outcome == outcomes[0]), "{outcomes:?}");
         assert_eq!(create().await, outcomes[0]);
     });
@@ -135,7 +135,7 @@ async fn fill_the_flight(
         let cohort = cohort.clone();
         tokio::spawn(async move {
             let outcome = cohort.write(put(number, "first", "x"), false, soon()).await;
-            assert_matches!(outcome, Ok(Outcome::Committed(_)));
+            assert_matches!(outcome, Ok(TxOutcome::Committed(_)));
         })
     };
     let one = write(1);
@@ -158,7 +158,7 @@ fn who_waits_in_vain_behind_a_slow_disk_hears_that_nothing_was_written() {
             writer.await.unwrap();
         }
         // The transaction stays unwritten even after the disk resumes.
-        assert_eq!(cohort.tx_status(put(3, "late", "x").id, soon()).await, Ok(Outcome::Aborted));
+        assert_eq!(cohort.tx_status(put(3, "late", "x").id, soon()).await, Ok(TxOutcome::Aborted));
         assert_eq!(cohort.read(TABLE, b"late", None, soon()).await.unwrap().value, None);
     });
 }
@@ -179,11 +179,11 @@ fn who_comes_when_the_queue_is_too_long_is_turned_away_at_once() {
             held.release();
         };
         let (patient, ()) = futures_util::future::join(patient, late).await;
-        assert_matches!(patient, Ok(Outcome::Committed(_)));
+        assert_matches!(patient, Ok(TxOutcome::Committed(_)));
         for writer in writers {
             writer.await.unwrap();
         }
         let outcome = cohort.write(put(5, "late", "x"), false, soon()).await;
-        assert_matches!(outcome, Ok(Outcome::Committed(_)), "the queue is short again: {outcome:?}");
+        assert_matches!(outcome, Ok(TxOutcome::Committed(_)), "the queue is short again: {outcome:?}");
     });
 }

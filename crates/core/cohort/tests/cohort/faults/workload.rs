@@ -2,8 +2,8 @@
 
 use crate::faults::journal::Journal;
 use crate::faults::machine::{HOUR, Machine, Random, SECOND, id, json, op, soon, tx};
-use skein_cohort::{Cohort, Outcome, RequestError};
-use skein_model::{Transaction, TxClock, WriteOp};
+use skein_cohort::{Cohort, RequestError};
+use skein_model::{Transaction, TxClock, TxOutcome, WriteOp};
 
 const KEYS: [&str; 5] = ["a", "b", "c", "d", "e"];
 
@@ -61,7 +61,7 @@ async fn one_step(
     match random.below(20) {
         0..=10 => {
             let tx = draw(random, number, *latest_seen);
-            if let Outcome::Committed(time) = journal.write(cohort, tx, soon()).await? {
+            if let TxOutcome::Committed(time) = journal.write(cohort, tx, soon()).await? {
                 assert!(
                     *latest_seen < time,
                     "{number:x} was written at {time}, after {latest_seen} was seen"

@@ -4,8 +4,10 @@ use crate::replicas::network::Random;
 use crate::replicas::world::{World, pause};
 use bytes::Bytes;
 use skein_check::linear::{Action, RowCall, Version, check};
-use skein_cohort::{Cohort, Outcome, Read, RequestError};
-use skein_model::{ContentType, Refusal, RowOp, TableId, Transaction, TxClock, TxId, Value, WriteOp};
+use skein_cohort::{Cohort, RequestError};
+use skein_model::{
+    ContentType, ReadReply, Refusal, RowOp, TableId, Transaction, TxClock, TxId, TxOutcome, Value, WriteOp,
+};
 use std::collections::BTreeMap;
 use std::future::Future;
 use std::sync::{Arc, Mutex};
@@ -69,7 +71,7 @@ impl Histories {
                 async move { cohort.tx_status(id, until).await }
             });
             let status = status.await.unwrap_or_else(|e| panic!("{what}: the status of {id}: {e}"));
-            if let Outcome::Committed(_) = status {
+            if let TxOutcome::Committed(_) = status {
                 self.note(key, invoked, u64::MAX, action(&tx, status));
             }
         }
@@ -82,23 +84,23 @@ impl Histories {
 }
 
 /// The effect of a transaction on one row.
-fn action(tx: &Transaction, outcome: Outcome) -> Action {
+fn action(tx: &Transaction, outcome: TxOutcome) -> Action {
     match (&tx.ops[0].op, tx.condition, outcome) {
-        (WriteOp::Create(_), _, Outcome::Committed(time)) => Action::Create(Some(time.0)),
-        (WriteOp::Create(_), _, Outcome::Refused(Refusal::Collision { .. })) => Action::Create(None),
-        (WriteOp::Update(_), None, Outcome::Committed(time)) => {
+        (WriteOp::Create(_), _, TxOutcome::Committed(time)) => Action::Create(Some(time.0)),
+        (WriteOp::Create(_), _, TxOutcome::Refused(Refusal::Collision { .. })) => Action::Create(None),
+        (WriteOp::Update(_), None, TxOutcome::Committed(time)) => {
             Action::Write(Version { time: time.0, live: true })
         }
-        (WriteOp::Delete, None, Outcome::Committed(time)) => {
+        (WriteOp::Delete, None, TxOutcome::Committed(time)) => {
             Action::Write(Version { time: time.0, live: false })
         }
         // Model a conditional update as a compare-and-swap. This is valid because the test only
         // uses the timestamp of a value that it has read, and later writes never get older
         // timestamps.
-        (WriteOp::Update(_), Some(seen), Outcome::Committed(time)) => {
+        (WriteOp::Update(_), Some(seen), TxOutcome::Committed(time)) => {
             Action::WriteIf { expected: seen.0, result: Ok(time.0) }
         }
-        (WriteOp::Update(_), Some(seen), Outcome::Refused(Refusal::Stale { latest, .. })) => {
+        (WriteOp::Update(_), Some(seen), TxOutcome::Refused(Refusal::Stale { latest, .. })) => {
             Action::WriteIf { expected: seen.0, result: Err(latest.0) }
         }
         (op, condition, outcome) => panic!("{op:?} on {condition:?} got {outcome:?}"),
@@ -159,7 +161,7 @@ pub async fn client(world: World, histories: Histories, seed: u64, client: u64, 
                 ask(&world, &mut random, &histories, deadline, |cohort: Cohort, _, until| async move {
                     cohort.read(TABLE, key.as_bytes(), None, until).await
                 });
-            if let Ok(Read { time, value, .. }) = read.await {
+            if let Ok(ReadReply { time, value, .. }) = read.await {
                 let version = Version { time: time.0, live: value.is_some() };
                 seen.insert(key, (version.time, version.live));
                 histories.note(key, invoked, world.moment(), Action::Read(version));

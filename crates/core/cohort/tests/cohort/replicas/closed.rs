@@ -4,8 +4,7 @@
 use crate::replicas::clients::{Histories, TABLE, client, value, write_of};
 use crate::replicas::stories::trouble;
 use crate::replicas::world::{World, on_runtime, pause, seeds, soon};
-use skein_cohort::Outcome;
-use skein_model::{TxClock, WriteOp};
+use skein_model::{TxClock, TxOutcome, WriteOp};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::time::Instant;
@@ -92,7 +91,7 @@ fn run_seed(seed: u64, machines: u64, members: u64) {
                 };
                 let tx = write_of(number, true, "mine", WriteOp::Update(value(number)));
                 let deadline = Instant::now() + Duration::from_secs(1);
-                if let Ok(Outcome::Committed(time)) = cohort.write(tx, false, deadline).await {
+                if let Ok(TxOutcome::Committed(time)) = cohort.write(tx, false, deadline).await {
                     noted.lock().unwrap().push((time, Instant::now()));
                 }
             }
@@ -167,7 +166,7 @@ fn a_quiet_cohort_closes_the_present_while_somebody_asks_and_a_deposed_leader_cl
         let next = world.cohort(world.leader().unwrap()).unwrap();
         let write =
             next.write(write_of(2, true, "a", WriteOp::Update(value(2))), false, soon()).await.unwrap();
-        let Outcome::Committed(time) = write else { panic!("{write:?}") };
+        let TxOutcome::Committed(time) = write else { panic!("{write:?}") };
         // A timestamp that the old leader closed is closed for all replicas.
         assert!(leader.closed() < time);
         world.settle("after all").await;

@@ -2,8 +2,8 @@
 
 use crate::replicas::clients::{Histories, TABLE, client, value, write_of};
 use crate::replicas::world::{World, on_runtime, pause, replica, seeds, soon};
-use skein_cohort::{Outcome, RequestError};
-use skein_model::{StoreId, WriteOp};
+use skein_cohort::RequestError;
+use skein_model::{StoreId, TxOutcome, WriteOp};
 use std::assert_matches;
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -119,7 +119,7 @@ fn a_leader_that_is_cut_off_sends_readers_and_writers_elsewhere_and_the_next_one
         let old = world.wait_for_leader().await;
         let cohort = world.cohort(old).unwrap();
         let before = cohort.write(write_of(1, true, "a", WriteOp::Update(value(1))), false, soon()).await;
-        let Ok(Outcome::Committed(before)) = before else { panic!("{before:?}") };
+        let Ok(TxOutcome::Committed(before)) = before else { panic!("{before:?}") };
         world.isolate(old, false);
         let next = loop {
             pause(20).await;
@@ -133,7 +133,7 @@ fn a_leader_that_is_cut_off_sends_readers_and_writers_elsewhere_and_the_next_one
         let read = next.read(TABLE, b"a", None, soon()).await.unwrap();
         assert_eq!(read.time, before);
         let after = next.write(write_of(2, true, "a", WriteOp::Update(value(2))), false, soon()).await;
-        let Ok(Outcome::Committed(after)) = after else { panic!("{after:?}") };
+        let Ok(TxOutcome::Committed(after)) = after else { panic!("{after:?}") };
         assert!(before < after && read.read_time < after);
         let stale = cohort.read(TABLE, b"a", None, soon()).await;
         assert_matches!(stale, Err(RequestError::NotLeader { .. }));
@@ -163,7 +163,7 @@ fn a_write_that_went_unanswered_is_done_once_however_often_it_is_repeated() {
         // A rejection is recorded too, so that a late duplicate cannot contradict it.
         let create = || write_of(10, false, "a", WriteOp::Create(value(10)));
         let refused = next.write(create(), true, soon()).await.unwrap();
-        assert_matches!(refused, Outcome::Refused(_));
+        assert_matches!(refused, TxOutcome::Refused(_));
         next.write(write_of(11, false, "a", WriteOp::Delete), false, soon()).await.unwrap();
         assert_eq!(next.write(create(), true, soon()).await.unwrap(), refused);
         world.settle("after all").await;

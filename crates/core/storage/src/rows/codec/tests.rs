@@ -22,17 +22,17 @@ fn info() -> impl Strategy<Value = VersionInfo> {
     })
 }
 
-fn outcome() -> impl Strategy<Value = TxOutcome> {
+fn outcome() -> impl Strategy<Value = StoredOutcome> {
     prop_oneof![
-        any::<u64>().prop_map(|time| TxOutcome::Committed(TxClock(time))),
-        any::<u32>().prop_map(|op| TxOutcome::Collision { op }),
-        any::<(u32, u64)>().prop_map(|(op, latest)| TxOutcome::Stale { op, latest: TxClock(latest) }),
-        Just(TxOutcome::Aborted),
-        any::<u32>().prop_map(|attempt| TxOutcome::GivenUp { attempt }),
+        any::<u64>().prop_map(|time| StoredOutcome::Committed(TxClock(time))),
+        any::<u32>().prop_map(|op| StoredOutcome::Collision { op }),
+        any::<(u32, u64)>().prop_map(|(op, latest)| StoredOutcome::Stale { op, latest: TxClock(latest) }),
+        Just(StoredOutcome::Aborted),
+        any::<u32>().prop_map(|attempt| StoredOutcome::GivenUp { attempt }),
         (any::<u32>(), 0..12u64)
-            .prop_map(|(op, why)| TxOutcome::Unchanged { op, why: PatchFault::of_code(why).unwrap() }),
+            .prop_map(|(op, why)| StoredOutcome::Unchanged { op, why: PatchFault::of_code(why).unwrap() }),
         any::<(u32, u32)>()
-            .prop_map(|(op, index)| TxOutcome::Unchanged { op, why: PatchFault::Duplicate { index } }),
+            .prop_map(|(op, index)| StoredOutcome::Unchanged { op, why: PatchFault::Duplicate { index } }),
     ]
 }
 

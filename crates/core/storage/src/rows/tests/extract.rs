@@ -157,7 +157,7 @@ proptest! {
 }
 
 /// Writes a transaction record to the store.
-fn record(rows: &Rows, position: u64, id: &TxId, outcome: TxOutcome) {
+fn record(rows: &Rows, position: u64, id: &TxId, outcome: StoredOutcome) {
     let mut changes = Changes::at(position, Bytes::new());
     changes.records = vec![(id, TxRecord { outcome, fingerprint: 7, decided_at: TxClock(position) })];
     rows.apply(changes).unwrap();
@@ -173,8 +173,8 @@ fn records_go_with_their_anchor_or_with_every_slice_where_that_is_elsewhere() {
         let id = TxId::from_be_bytes(&number.to_be_bytes());
         let given_up = number % 8 == 0;
         let outcome = match given_up {
-            true => TxOutcome::GivenUp { attempt: 3 },
-            false => TxOutcome::Committed(TxClock(number.into())),
+            true => StoredOutcome::GivenUp { attempt: 3 },
+            false => StoredOutcome::Committed(TxClock(number.into())),
         };
         record(&rows, u64::from(number) + 1, &id, outcome);
         if given_up || slice.has(id.anchor()) || !of.has(id.anchor()) {
@@ -192,14 +192,14 @@ fn records_go_with_their_anchor_or_with_every_slice_where_that_is_elsewhere() {
 #[test]
 fn an_end_takes_the_place_of_attempts_that_came_to_nothing_and_never_the_other_way_round() {
     let id = tx_id(1);
-    let given_up = |attempt| TxOutcome::GivenUp { attempt };
-    let committed = TxOutcome::Committed(TxClock(9));
+    let given_up = |attempt| StoredOutcome::GivenUp { attempt };
+    let committed = StoredOutcome::Committed(TxClock(9));
     for (here, comes, stays) in [
         (given_up(2), given_up(1), given_up(2)),
         (given_up(2), given_up(3), given_up(3)),
         (given_up(2), committed, committed),
         (committed, given_up(7), committed),
-        (committed, TxOutcome::Aborted, committed),
+        (committed, StoredOutcome::Aborted, committed),
     ] {
         let (from, to) = (in_memory(), in_memory());
         record(&to, 1, &id, here);

@@ -93,7 +93,7 @@ fn outcomes_and_facts_are_found_again() {
     assert_eq!(rows.meta().applied, None);
     let id = tx_id(99);
     let refused = TxRecord {
-        outcome: TxOutcome::Stale { op: 3, latest: TxClock(5) },
+        outcome: StoredOutcome::Stale { op: 3, latest: TxClock(5) },
         fingerprint: 77,
         decided_at: TxClock(44),
     };
@@ -112,7 +112,7 @@ fn outcomes_and_facts_are_found_again() {
 
     for rows in [rows, Rows::open(engine).unwrap()] {
         assert_eq!(rows.tx(&id).unwrap(), Some(refused));
-        assert_eq!(rows.tx(&tx_id(0)).unwrap().unwrap().outcome, TxOutcome::Committed(time_of(0)));
+        assert_eq!(rows.tx(&tx_id(0)).unwrap().unwrap().outcome, StoredOutcome::Committed(time_of(0)));
         assert_eq!(rows.tx(&tx_id(1)).unwrap(), None);
         let meta = rows.meta();
         assert_eq!(meta.applied.as_deref(), Some(&b"log 3"[..]));

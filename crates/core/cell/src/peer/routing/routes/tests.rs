@@ -71,7 +71,7 @@ fn rows_of_one_slice_are_in_one_place_or_in_several() {
         id: TxId::from_be_bytes(&[1]),
         fingerprint: 0,
         question: skein_cohort::two_phase::TxRequest::Decide { owner: None },
-        outcome: skein_cohort::Outcome::Aborted,
+        outcome: skein_model::TxOutcome::Aborted,
         about: hash,
     };
     assert_eq!(after.place_for(&read(4), slice(0, 2)).map(|place| place.group), Some(RaftGroupId(1)));
@@ -105,6 +105,7 @@ fn a_transaction_is_in_one_place_if_all_its_rows_and_its_outcome_are() {
                 keeps_ttl: false,
                 origin: None,
                 fence: 0,
+                attached: Vec::new(),
             })
             .collect(),
     };

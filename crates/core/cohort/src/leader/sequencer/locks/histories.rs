@@ -43,7 +43,7 @@ fn send(sequencer: &mut Sequencer, id: &TxId, request: &Request) -> Verdict {
     let observed = Observed { rows: vec![Latest::default()], ..Observed::default() };
     let TxRequest::Begin { attempt, stage, prepare, division } = question else {
         let about = row_hash(op.table, &op.key);
-        let asked = TxQuery { id: id.clone(), fingerprint, question, outcome: Outcome::Aborted, about };
+        let asked = TxQuery { id: id.clone(), fingerprint, question, outcome: TxOutcome::Aborted, about };
         return sequencer.ask(|_| (), &asked, 0, &observed);
     };
     let ops = if prepare { vec![op] } else { Vec::new() };

@@ -64,7 +64,7 @@ impl Bench {
             TxRequest::Prepared { .. } => hash_of(update("a")),
             _ => id.anchor(),
         };
-        let asked = TxQuery { id, fingerprint, question, outcome: Outcome::Aborted, about };
+        let asked = TxQuery { id, fingerprint, question, outcome: TxOutcome::Aborted, about };
         self.sequencer.ask(pass, &asked, 0, &seen(0))
     }
 
@@ -105,9 +105,9 @@ fn prepared_rows_are_locked_until_the_end_and_written_later_than_it() {
     // Another cohort assigned a later timestamp, at which the transaction commits.
     let commit = TxClock(time.0 + 5000);
     let settled = b.ask(1, 0, TxRequest::Settle { attempt: 1, commit: Some(commit) });
-    assert_eq!(standing(settled), TxState::Decided(Outcome::Committed(commit)));
+    assert_eq!(standing(settled), TxState::Decided(TxOutcome::Committed(commit)));
     assert!(b.sequencer.take_unlocked());
-    let Verdict::Decided { outcome: Outcome::Committed(next), .. } = b.write(2, vec![update("a")]) else {
+    let Verdict::Decided { outcome: TxOutcome::Committed(next), .. } = b.write(2, vec![update("a")]) else {
         panic!("the row is free")
     };
     assert!(commit < next);
@@ -124,7 +124,7 @@ fn what_was_committed_before_it_was_prepared_here_is_not_written_a_second_time()
     // later and was unaware of the commit.
     let commit = TxClock(time.0 - 5000);
     let settled = b.ask(1, 0, TxRequest::Settle { attempt: 1, commit: Some(commit) });
-    assert_eq!(standing(settled), TxState::Decided(Outcome::Committed(commit)));
+    assert_eq!(standing(settled), TxState::Decided(TxOutcome::Committed(commit)));
     assert!(b.sequencer.take_unlocked() && b.sequencer.holds_nothing());
     // The later writes remain the newest versions.
     let tx =
@@ -137,14 +137,14 @@ fn what_was_committed_before_it_was_prepared_here_is_not_written_a_second_time()
     let issue = |sequence, after| locked(&b.clock).issue(sequence, WALL, after);
     let verdict = b.sequencer.write(issue, &tx, false, 0, &live);
     let collided =
-        matches!(verdict, Verdict::Decided { outcome: Outcome::Refused(Refusal::Collision { .. }), .. });
+        matches!(verdict, Verdict::Decided { outcome: TxOutcome::Refused(Refusal::Collision { .. }), .. });
     assert!(collided, "{verdict:?}");
     let entry = b.take();
     assert_matches!(&entry.steps[..], [Step::Intent(_), Step::Forgotten { .. }]);
     // The commit is recorded here for later requests. The record that came with the rows was
     // ignored while the intent existed.
     let recorded: Vec<_> = entry.decisions.iter().map(|it| (&it.id, &it.outcome, it.writes.len())).collect();
-    assert_eq!(recorded, [(&id(1), &Outcome::Committed(commit), 0)]);
+    assert_eq!(recorded, [(&id(1), &TxOutcome::Committed(commit), 0)]);
 }
 
 #[test]
@@ -166,7 +166,7 @@ fn what_another_cohort_was_to_prepare_is_not_prepared_by_the_one_to_which_its_ro
     prepared(&b.begin(1, 1, Some(9), vec![update("a")]));
     let question = |division| TxRequest::Prepared { attempt: 1, prevent: false, division };
     let ask = |b: &mut Bench, question, op| {
-        let (outcome, about) = (Outcome::Aborted, hash_of(op));
+        let (outcome, about) = (TxOutcome::Aborted, hash_of(op));
         let asked = TxQuery { id: id(1), fingerprint: 0, question, outcome, about };
         standing(b.sequencer.ask(|_| (), &asked, 0, &seen(0)))
     };
@@ -193,7 +193,7 @@ fn no_delayed_request_about_an_earlier_attempt_changes_a_later_one() {
                 b.begin(1, 2, stage, ops.clone());
                 let before = b.sequencer.locks.get(&id(1)).cloned().unwrap();
                 let (question, about) = (question.clone(), hash_of(update(row)));
-                let asked = TxQuery { id: id(1), fingerprint, question, outcome: Outcome::Aborted, about };
+                let asked = TxQuery { id: id(1), fingerprint, question, outcome: TxOutcome::Aborted, about };
                 b.sequencer.ask(|_| (), &asked, 0, &seen(0));
                 assert_eq!(b.sequencer.locks.get(&id(1)), Some(&before), "{asked:?}");
                 assert_matches!(&b.take().steps[..], [Step::Intent(_)], "{asked:?}");
@@ -215,7 +215,7 @@ fn the_commit_of_another_transaction_with_the_same_id_is_not_taken_for_this_one(
         let issue = |sequence, after| locked(&b.clock).issue(sequence, WALL, after);
         b.sequencer.write(issue, &tx, true, 5, &rows);
         assert_eq!(standing(b.ask(1, 7, question.clone())), TxState::GivenUp(1), "{question:?}");
-        assert_matches!(standing(b.ask(1, 5, question)), TxState::Decided(Outcome::Committed(_)));
+        assert_matches!(standing(b.ask(1, 5, question)), TxState::Decided(TxOutcome::Committed(_)));
     }
 }
 
@@ -237,7 +237,7 @@ fn a_home_keeps_a_committed_transaction_until_all_participants_know() {
     let mut b = Bench::new();
     let time = prepared(&b.begin(1, 1, Some(9), vec![update("a")]));
     let settle = TxRequest::Settle { attempt: 1, commit: Some(time) };
-    let committed = TxState::Decided(Outcome::Committed(time));
+    let committed = TxState::Decided(TxOutcome::Committed(time));
     assert_eq!(standing(b.ask(1, 0, settle.clone())), committed);
     assert!(!b.sequencer.holds_nothing());
     assert_eq!(standing(b.ask(1, 0, settle)), committed);
@@ -278,7 +278,7 @@ fn what_is_proposed_about_one_that_waits_is_not_forgotten() {
     b.sequencer.awaited_no_more(&waits.id);
     let begin = Begin { tx: waits.clone(), fingerprint: 0, attempt: 1, division: 0, stage: None };
     let verdict = b.sequencer.begin(|_, after| after, &begin, 0, &observed);
-    assert_eq!(standing(verdict), TxState::Decided(Outcome::Aborted));
+    assert_eq!(standing(verdict), TxState::Decided(TxOutcome::Aborted));
     b.sequencer.awaited_no_more(&waits.id);
     let begin = Begin { attempt: 2, ..begin };
     let verdict = b.sequencer.begin(|_, after| after, &begin, 0, &observed);

@@ -78,7 +78,7 @@ impl Bench {
     fn give_up(&mut self, id: TxId) -> Verdict {
         let question = TxRequest::Settle { attempt: 1, commit: None };
         let about = id.anchor();
-        let asked = TxQuery { id, fingerprint: 0, question, outcome: Outcome::Aborted, about };
+        let asked = TxQuery { id, fingerprint: 0, question, outcome: TxOutcome::Aborted, about };
         self.0.ask(|_| (), &asked, 0, &Observed::default())
     }
 }
@@ -136,7 +136,7 @@ fn a_seal_does_not_wait_for_what_all_participants_know() {
     assert_matches!(bench.begin(held.clone(), true), Verdict::TxState { .. });
     let question = TxRequest::Settle { attempt: 1, commit: Some(TxClock(500)) };
     let (id, about) = (held.id.clone(), held.id.anchor());
-    let asked = TxQuery { id, fingerprint: 0, question, outcome: Outcome::Aborted, about };
+    let asked = TxQuery { id, fingerprint: 0, question, outcome: TxOutcome::Aborted, about };
     bench.0.ask(|_| (), &asked, 0, &Observed::default());
     bench.entry();
     assert_eq!(bench.change(sealing()), Verdict::TransactionsPending { held: 1 });
@@ -207,31 +207,31 @@ fn what_came_to_nothing_elsewhere_is_not_noted_before_it_has_ended_here() {
         let step = OwnershipStep::ImportChanges { epoch: 2, items: Bytes::new() };
         OwnershipCommand::Step { step, records: vec![(id.clone(), record)] }
     };
-    assert_eq!(bench.change(told(TxOutcome::Aborted)), Verdict::TransactionsPending { held: 1 });
+    assert_eq!(bench.change(told(StoredOutcome::Aborted)), Verdict::TransactionsPending { held: 1 });
     // A commit must wait too. The intent may be a duplicate, or belong to a different transaction,
     // and then leaves no record of the commit.
-    let verdict = bench.change(told(TxOutcome::Committed(TxClock(5))));
+    let verdict = bench.change(told(StoredOutcome::Committed(TxClock(5))));
     assert_eq!(verdict, Verdict::TransactionsPending { held: 1 });
-    let outcome = TxOutcome::Committed(TxClock(5));
+    let outcome = StoredOutcome::Committed(TxClock(5));
     let records = vec![(id.clone(), TxRecord { outcome, fingerprint: 7, decided_at: TxClock(5) })];
     let step = OwnershipStep::ImportChanges { epoch: 2, items: Bytes::new() };
     let verdict = bench.change(OwnershipCommand::Step { step, records });
     assert_eq!(verdict, Verdict::TransactionsPending { held: 1 });
     let question = TxRequest::Settle { attempt: 1, commit: None };
-    let about = row_hash(TableId(1), &key_in(half(0)));
-    let asked = TxQuery { id: id.clone(), fingerprint: 0, question, outcome: Outcome::Aborted, about };
+    let about = skein_model::row_hash(TableId(1), &key_in(half(0)));
+    let asked = TxQuery { id: id.clone(), fingerprint: 0, question, outcome: TxOutcome::Aborted, about };
     bench.0.ask(|_| (), &asked, 0, &Observed::default());
     assert_eq!(
-        bench.change(told(TxOutcome::Aborted)),
+        bench.change(told(StoredOutcome::Aborted)),
         Verdict::TransactionsPending { held: 1 },
         "not in this entry"
     );
     bench.entry();
-    assert_matches!(bench.change(told(TxOutcome::Aborted)), Verdict::OwnershipChanged { .. });
+    assert_matches!(bench.change(told(StoredOutcome::Aborted)), Verdict::OwnershipChanged { .. });
     bench.entry();
     // A late duplicate finds that the transaction was aborted.
     let Verdict::TxState { standing, .. } = bench.begin(part, false) else { panic!("it is known") };
-    assert_eq!(standing, crate::rules::two_phase::TxState::Decided(Outcome::Aborted));
+    assert_eq!(standing, crate::rules::two_phase::TxState::Decided(TxOutcome::Aborted));
 }
 
 #[test]
@@ -245,7 +245,7 @@ fn what_chunks_tell_of_transactions_is_known_before_it_is_applied() {
     bench.step(OwnershipStep::StartImport { slice: half(1), from: TO, epoch: 2 });
     let record = |outcome| TxRecord { outcome, fingerprint: 0, decided_at: TxClock(5) };
     let id = id_in(half(0));
-    let records = vec![(id.clone(), record(TxOutcome::GivenUp { attempt: 1 }))];
+    let records = vec![(id.clone(), record(StoredOutcome::GivenUp { attempt: 1 }))];
     let step = OwnershipStep::ImportChanges { epoch: 2, items: Bytes::new() };
     let command = OwnershipCommand::Step { step, records };
     assert_matches!(bench.change(command.clone()), Verdict::OwnershipChanged { .. });

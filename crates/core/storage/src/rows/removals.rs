@@ -1,0 +1,80 @@
+//! The deletions that readers must apply themselves, because the rows have no tombstones: table
+//! truncations and pending range deletions.
+
+use super::{Rows, RowsError, Version};
+use skein_model::planted::{self, Bug};
+use skein_model::ranges::PendingRanges;
+use skein_model::{RangeAction, RangeOp, TableId, TableState, TxClock};
+use std::sync::Arc;
+
+/// The truncations and pending range deletions of one table. Take this snapshot before reading the
+/// rows: a deletion that is missing from it has then already written its tombstones.
+pub(super) struct Removals {
+    table: TableId,
+    state: Option<Arc<TableState>>,
+    pending: PendingRanges,
+}
+
+impl Rows {
+    #[inline]
+    pub(super) fn removals(&self, table: TableId) -> Removals {
+        Removals { table, state: self.table_state(table), pending: self.pending_ranges() }
+    }
+
+    /// Like [`Rows::removals`], but fails if the table is dropped, or if staged writes up to `at`
+    /// are still being applied to a range that `is_read` selects.
+    #[inline]
+    pub(super) fn readable(
+        &self,
+        table: TableId,
+        at: TxClock,
+        is_read: impl Fn(&RangeOp) -> bool,
+    ) -> Result<Removals, RowsError> {
+        let (state, pending) = (self.usable_table(table, at)?, self.pending_ranges());
+        let mut applying = pending
+            .iter()
+            .filter(|range| range.time <= at && matches!(range.op.action, RangeAction::Apply { .. }));
+        if let Some(range) = applying.find(|range| is_read(&range.op)) {
+            return Err(RowsError::RangePending { table: range.op.table });
+        }
+        drop(applying);
+        Ok(Removals { table, state, pending })
+    }
+}
+
+impl Removals {
+    /// The tombstone for a value that was written at `written`, if it was removed by `at`.
+    #[inline]
+    pub(super) fn deletion(&self, key: &[u8], written: TxClock, at: TxClock) -> Option<Version> {
+        if self.state.is_none() && self.pending.is_empty() {
+            return None;
+        }
+        let emptied =
+            self.state.as_ref().and_then(|state| state.emptied_after(written)).map(Version::deletion);
+        let of_range = self
+            .pending
+            .deletion_of(self.table, key, written)
+            .filter(|_| !planted::is(Bug::LateRangeDeletion));
+        let of_range = of_range.map(|range| Version { time: range.time, value: None, info: range.info });
+        emptied.into_iter().chain(of_range).min_by_key(|it| it.time).filter(|first| first.time <= at)
+    }
+
+    /// The version, or a tombstone if it is a value that was removed by `at`.
+    #[inline]
+    pub(super) fn apply(&self, key: &[u8], version: Version, at: TxClock) -> Version {
+        match self.deletion(key, version.time, at) {
+            Some(deletion) if version.value.is_some() => deletion,
+            _ => version,
+        }
+    }
+
+    /// The first timestamp after `since` at which any row from `start` to before `end` may have
+    /// changed without getting a version yet.
+    pub(super) fn first_after(&self, since: TxClock, start: &[u8], end: Option<&[u8]>) -> Option<TxClock> {
+        let of_range = self.pending.iter().find(|range| {
+            since < range.time && range.op.action.changes_rows() && range.op.touches(self.table, start, end)
+        });
+        let emptied = self.state.as_ref().and_then(|state| state.emptied_after(since));
+        emptied.into_iter().chain(of_range.map(|range| range.time)).min()
+    }
+}

@@ -7,7 +7,8 @@
 //! requests have no side effects. After a longer timeout, cohorts that have not prepared or staged
 //! the attempt reject it permanently, so that its locks can be released. A new leader skips these
 //! timeouts for the attempts that it inherits. Several peers can safely run recovery concurrently,
-//! because the anchor's record is authoritative.
+//! because the anchor's record is authoritative. Only the anchor queries the participants of a wide
+//! transaction, however, because the number of requests would otherwise be quadratic.
 
 use crate::peer::routing::router::unexpected;
 use crate::peer::routing::routes::{Place, Routes};
@@ -17,7 +18,7 @@ use crate::rules::wire::{RowRequest, RowResponse};
 use crate::tasks::transactions::{Forget, Settle, place_of, settle_all};
 use futures_util::FutureExt;
 use futures_util::future::join_all;
-use skein_cohort::coordinator::{Conclusion, conclude};
+use skein_cohort::coordinator::{Conclusion, NARROW_MAX, conclude};
 use skein_cohort::two_phase::{TxRequest, TxState};
 use skein_cohort::{Cohort, RequestError, Undecided};
 use skein_model::limits::SKEW_MAX_MICROS;
@@ -36,6 +37,10 @@ const TIMEOUT: Duration = Duration::from_millis(300);
 /// After this timeout, the first attempt is rejected where possible. The timeout doubles with each
 /// attempt, because an attempt that waits for many rows takes longer.
 const PREVENT_AFTER: Duration = Duration::from_millis(1200);
+/// What each participant of a wide transaction adds to that timeout.
+const PREVENT_AFTER_EACH: Duration = Duration::from_millis(4);
+/// What each participant of a wide transaction adds to the interval between checks.
+const PERIOD_EACH: Duration = Duration::from_millis(1);
 /// The maximum number of times that the timeout is doubled.
 const PREVENT_DOUBLINGS_MAX: u32 = 3;
 /// How long an anchor keeps a committed transaction before it checks whether all participants know
@@ -128,9 +133,7 @@ impl PeerState {
             return case.settle(self, routes, time, &intent.participants, Forget::AtOnce, deadline).await;
         }
         metrics::counter!("skein_transactions_recovered_total").increment(1);
-        let doublings = number.saturating_sub(1).min(PREVENT_DOUBLINGS_MAX);
-        let prevent = PREVENT_AFTER * 2u32.pow(doublings) <= it.age;
-        let commit = match case.look(self, routes, prevent, deadline).await {
+        let commit = match case.look(self, routes, it, deadline).await {
             Ok(AnchorRecord::Committed(time)) => Some(time),
             Ok(AnchorRecord::Nothing) => None,
             Ok(AnchorRecord::Open) => return true,
@@ -160,7 +163,7 @@ impl PeerState {
         // removed the record may have been ahead.
         let ahead = |time: u64| TxClock(time.saturating_add(SKEW_MAX_MICROS));
         let oldest = ahead(Retain::default().oldest_readable(ahead(self.wall())).0);
-        let oldest = oldest.max(self.catalog_state().backups.outcomes_from());
+        let oldest = oldest.max(self.catalog_state().outcomes_from());
         match id.drawn_at() {
             Some(at) if at < oldest => Err(RequestError::Gone { oldest }),
             _ => Ok(TxStatus::Aborted),
@@ -273,11 +276,28 @@ impl PendingTx<'_> {
         &self,
         peer: &PeerState,
         routes: &Routes,
-        prevent: bool,
+        Undecided { intent, age }: &Undecided,
         deadline: Instant,
     ) -> Result<AnchorRecord, RequestError> {
+        let prevent_after =
+            PREVENT_AFTER * 2u32.pow(self.attempt.saturating_sub(1).min(PREVENT_DOUBLINGS_MAX));
+        let prevent = prevent_after <= *age;
         let question = TxRequest::Staged { attempt: self.attempt, prevent };
         match self.ask(peer, &self.anchor, self.id.anchor(), question, deadline).await? {
+            TxState::Staged { participants, division, .. } if NARROW_MAX < participants.len() => {
+                let width = participants.len() as u32;
+                let mut record = AnchorRecord::Open;
+                if intent.attempt.staged.is_some() {
+                    let prevent = prevent_after + PREVENT_AFTER_EACH * width <= *age;
+                    record = self
+                        .ask_participants(peer, routes, (&participants, division), prevent, deadline)
+                        .await?;
+                }
+                if let AnchorRecord::Open = record {
+                    tokio::time::sleep(PERIOD_EACH * width).await;
+                }
+                Ok(record)
+            }
             TxState::Staged { participants, division, .. } => {
                 self.ask_participants(peer, routes, (&participants, division), prevent, deadline).await
             }

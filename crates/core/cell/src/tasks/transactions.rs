@@ -8,8 +8,8 @@ use crate::rules::wire::{RowRequest, RowResponse};
 use futures_util::StreamExt;
 use futures_util::future::{BoxFuture, join_all};
 use futures_util::stream::FuturesUnordered;
-use skein_catalog::geo::state::Admission;
-use skein_cohort::coordinator::{Coordinator, End, NextStep, Send, Site, SiteReply, knows_outcome};
+use skein_catalog::Admission;
+use skein_cohort::coordinator::{Coordinator, End, NextStep, Patience, Send, Site, SiteReply, knows_outcome};
 use skein_cohort::two_phase::{Begin, Stage, TxRequest, TxState};
 use skein_cohort::{RequestError, fingerprint};
 use skein_model::failpoint::{self, Step};
@@ -149,19 +149,22 @@ impl Plan {
     }
 
     /// The request, and the position of the cohort that receives it.
-    fn request(&self, send: Send, ending: Option<&TxOutcome>) -> (usize, RowRequest) {
+    fn request(&self, send: Send, ending: Option<&TxOutcome>, deadline: Instant) -> (usize, RowRequest) {
         match send {
-            Send::Begin { to, attempt, stage, prepare, patient } => {
+            Send::Begin { to, attempt, stage, prepare, patience } => {
                 let participant = &self.participants[to];
                 let ops = if prepare { participant.tx.ops.clone() } else { Vec::new() };
                 let stage = stage.then(|| Stage { owner: self.owner, participants: self.participants() });
                 let tx = participant.tx.with_ops(ops);
                 let (fingerprint, division) = (self.fingerprint, self.division);
                 let begin = Begin { tx, fingerprint, attempt, division, stage };
-                let timeout = if patient { Duration::MAX } else { FIRST_TIMEOUT };
-                // Cap the timeout at an hour, which exceeds any deadline but can be added to an
-                // `Instant` without overflow.
-                (to, RowRequest::Begin { begin, timeout: timeout.min(Duration::from_secs(3600)) })
+                let timeout = match patience {
+                    Patience::Brief => FIRST_TIMEOUT,
+                    Patience::Limited => deadline.saturating_duration_since(Instant::now()) / 2,
+                    // This exceeds any deadline, but can be added to an `Instant` without overflow.
+                    Patience::Unlimited => Duration::from_secs(3600),
+                };
+                (to, RowRequest::Begin { begin, timeout })
             }
             Send::GiveUp { to, attempt } => {
                 (to, self.ask(to, TxRequest::Settle { attempt, commit: None }, TxOutcome::Aborted))
@@ -199,7 +202,7 @@ impl Plan {
         ending: Option<&TxOutcome>,
         deadline: Instant,
     ) -> BoxFuture<'static, Answer> {
-        let (to, request) = self.request(send, ending);
+        let (to, request) = self.request(send, ending, deadline);
         let deadline = match send {
             Send::GiveUp { .. } => deadline.min(Instant::now() + RELEASE_WITHIN),
             Send::Begin { .. } | Send::Decide { .. } => deadline,

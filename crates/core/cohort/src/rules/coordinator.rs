@@ -9,11 +9,15 @@
 //! are released. The participants are then contacted one at a time, in the same order for all
 //! transactions, and each may wait until the deadline.
 //!
-//! **No permanent deadlock.** In attempts after the first, a transaction that is waiting in one
-//! cohort holds locks only in cohorts that come earlier in the order. A first attempt waits only
-//! briefly, and a single-cohort write holds no locks while it waits. Each cohort grants all of a
-//! request's row locks at once, in arrival order. Of all the waiting retries, the one furthest
-//! along in the cohort order is therefore blocked only by transactions that will finish soon.
+//! A *wide* transaction has too many participants for that. It queues only at its first
+//! participant, and at the first one that was locked in each earlier attempt. It contacts the
+//! participants between those in parallel waves, whose wait is limited.
+//!
+//! **No permanent deadlock.** A transaction that waits without a limit holds locks only in cohorts
+//! that come earlier in the order, and a single-cohort write holds no locks while it waits. Each
+//! cohort grants all of a request's row locks at once, in arrival order. Of all the waiting
+//! retries, the one furthest along in the cohort order is therefore blocked only by transactions
+//! that will finish or give up soon.
 //!
 //! **No starvation.** Within a cohort, a request never overtakes an earlier request for any of the
 //! same rows, so a later attempt waits only for requests that arrived before it. Each of those
@@ -24,9 +28,24 @@
 
 use crate::two_phase::TxState;
 use skein_model::{Refusal, TxClock, TxOutcome};
+use std::collections::BTreeSet;
+use std::ops::Range;
 
 /// After this many attempts the transaction is aborted.
 const ATTEMPTS_MAX: u32 = 64;
+/// A transaction with more participants than this is wide.
+pub const NARROW_MAX: usize = 8;
+
+/// How long a participant waits for locked rows.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub enum Patience {
+    /// As long as most transactions take.
+    Brief,
+    /// For part of the remaining time, because the wait may be a deadlock.
+    Limited,
+    /// Until the deadline.
+    Unlimited,
+}
 
 /// A cohort that takes part in the transaction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -50,8 +69,8 @@ pub enum Send {
         stage: bool,
         /// Whether the cohort prepares its rows.
         prepare: bool,
-        /// Whether to wait for locked rows until the deadline, rather than briefly.
-        patient: bool,
+        /// How long to wait for locked rows.
+        patience: Patience,
     },
     /// Notifies a participant that an attempt was abandoned.
     GiveUp {
@@ -133,8 +152,8 @@ enum Phase<E> {
     Staging,
     /// Participants release the previous attempt's locks.
     Releasing,
-    /// Participants prepare sequentially. Holds the position of the current participant.
-    Ordered(usize),
+    /// Participants prepare in order. Holds the positions of the current wave.
+    Ordered(Range<usize>),
     /// The anchor records an outcome.
     Deciding {
         outcome: TxOutcome,
@@ -152,6 +171,10 @@ pub struct Coordinator<E> {
     phase: Phase<E>,
     /// The replies received in this phase or, for an ordered attempt, in the whole attempt.
     replies: Vec<Option<SiteReply<E>>>,
+    /// [`NARROW_MAX`], except in tests.
+    narrow_max: usize,
+    /// For a wide transaction, the first participant that was locked in each attempt.
+    contended: BTreeSet<usize>,
 }
 
 impl<E: Clone + PartialEq> Coordinator<E> {
@@ -164,11 +187,12 @@ impl<E: Clone + PartialEq> Coordinator<E> {
             attempt: 1,
             stage: to == anchor,
             prepare: site.rows,
-            patient: false,
+            patience: Patience::Brief,
         });
         let send = send.collect();
         let replies = vec![None; sites.len()];
-        (Coordinator { sites, anchor, attempt: 1, phase: Phase::Parallel, replies }, send)
+        let (phase, contended) = (Phase::Parallel, BTreeSet::new());
+        (Coordinator { sites, anchor, attempt: 1, phase, replies, narrow_max: NARROW_MAX, contended }, send)
     }
 
     /// The current attempt number.
@@ -220,16 +244,19 @@ impl<E: Clone + PartialEq> Coordinator<E> {
                     return NextStep::Wait;
                 }
                 self.replies.fill(None);
-                self.ask_after(None)
+                self.ask_from(0)
             }
-            Phase::Ordered(at) => {
-                let at = *at;
-                if let Some(slot) = self.replies.get_mut(at) {
-                    *slot = Some(reply.clone());
+            Phase::Ordered(wave) => {
+                if let Some(slot) = self.replies.get_mut(to) {
+                    *slot = Some(reply);
                 }
-                match reply {
-                    SiteReply::TxState(TxState::Prepared { .. }) => self.ask_after(Some(at)),
-                    _ => self.conclude(),
+                let mut replies = wave.clone().filter(|at| self.sites[*at].rows).map(|at| &self.replies[at]);
+                if replies.clone().any(Option::is_none) {
+                    NextStep::Wait
+                } else if replies.all(is_prepared) {
+                    self.ask_from(wave.end)
+                } else {
+                    self.conclude()
                 }
             }
             Phase::Deciding { because, .. } => {
@@ -271,6 +298,7 @@ impl<E: Clone + PartialEq> Coordinator<E> {
         self.anchor = sites.iter().position(|site| site.anchor).unwrap_or(0);
         self.replies = vec![None; sites.len()];
         self.sites = sites;
+        self.contended.clear();
         self.go_on(self.attempt)
     }
 
@@ -300,9 +328,6 @@ impl<E: Clone + PartialEq> Coordinator<E> {
         if let Some(refusal) = merged(states()) {
             return self.decide(TxOutcome::Refused(refusal), None);
         }
-        let is_prepared = |reply: &Option<SiteReply<E>>| {
-            matches!(reply, Some(SiteReply::TxState(TxState::Prepared { .. })))
-        };
         let asked = |to: usize| matches!(self.phase, Phase::Parallel) || self.sites[to].rows;
         let all = self.replies.iter().enumerate().all(|(to, reply)| is_prepared(reply) || !asked(to));
         let given_up = states().filter_map(|state| match state {
@@ -311,6 +336,8 @@ impl<E: Clone + PartialEq> Coordinator<E> {
         });
         let given_up = given_up.max().unwrap_or(self.attempt).max(self.attempt);
         if !all {
+            let locked = self.replies.iter().position(|reply| *reply == Some(SiteReply::RowsLocked));
+            self.contended.extend(locked.filter(|_| self.is_wide()));
             return self.go_on(given_up);
         }
         let time = states().filter_map(|state| match state {
@@ -328,8 +355,8 @@ impl<E: Clone + PartialEq> Coordinator<E> {
             return self.decide(TxOutcome::Aborted, None);
         }
         self.phase = Phase::Staging;
-        let (to, attempt) = (self.anchor, self.attempt);
-        NextStep::Send(vec![Send::Begin { to, attempt, stage: true, prepare: false, patient: true }])
+        let (to, attempt, patience) = (self.anchor, self.attempt, Patience::Unlimited);
+        NextStep::Send(vec![Send::Begin { to, attempt, stage: true, prepare: false, patience }])
     }
 
     /// Whether a site must be notified that an attempt was abandoned. The anchor knows already.
@@ -343,18 +370,29 @@ impl<E: Clone + PartialEq> Coordinator<E> {
         let attempt = self.attempt - 1;
         let to = (0..self.sites.len()).filter(|to| self.is_released(*to));
         let send: Vec<Send> = to.map(|to| Send::GiveUp { to, attempt }).collect();
-        if send.is_empty() { self.ask_after(None) } else { NextStep::Send(send) }
+        if send.is_empty() { self.ask_from(0) } else { NextStep::Send(send) }
     }
 
-    /// Asks the next participant. If all have replied, evaluates the replies.
-    fn ask_after(&mut self, at: Option<usize>) -> NextStep<E> {
-        let from = at.map_or(0, |at| at + 1);
-        let Some(to) = (from..self.sites.len()).find(|to| self.sites[*to].rows) else {
-            return self.conclude();
+    fn participants(&self) -> impl Iterator<Item = usize> {
+        (0..self.sites.len()).filter(|at| self.sites[*at].rows)
+    }
+
+    fn is_wide(&self) -> bool {
+        self.narrow_max < self.participants().count()
+    }
+
+    /// Asks the next wave of participants. If all have replied, evaluates the replies.
+    fn ask_from(&mut self, from: usize) -> NextStep<E> {
+        let Some(start) = self.participants().find(|at| from <= *at) else { return self.conclude() };
+        let is_first = self.participants().next() == Some(start);
+        let (end, patience) = if !self.is_wide() || is_first || self.contended.contains(&start) {
+            (start + 1, Patience::Unlimited)
+        } else {
+            (self.contended.range(start..).next().copied().unwrap_or(self.sites.len()), Patience::Limited)
         };
-        self.phase = Phase::Ordered(to);
-        let attempt = self.attempt;
-        NextStep::Send(vec![Send::Begin { to, attempt, stage: false, prepare: true, patient: true }])
+        self.phase = Phase::Ordered(start..end);
+        let prepare = |to| Send::Begin { to, attempt: self.attempt, stage: false, prepare: true, patience };
+        NextStep::Send(self.participants().filter(|at| (start..end).contains(at)).map(prepare).collect())
     }
 
     fn decide(&mut self, outcome: TxOutcome, because: Option<E>) -> NextStep<E> {
@@ -366,6 +404,10 @@ impl<E: Clone + PartialEq> Coordinator<E> {
         self.phase = Phase::Over;
         NextStep::End(end)
     }
+}
+
+fn is_prepared<E>(reply: &Option<SiteReply<E>>) -> bool {
+    matches!(reply, Some(SiteReply::TxState(TxState::Prepared { .. })))
 }
 
 /// Merges rejections from several cohorts. Collisions take precedence, followed by the earliest
@@ -449,3 +491,5 @@ pub fn knows_outcome(state: &TxState) -> bool {
 
 #[cfg(test)]
 mod tests;
+#[cfg(test)]
+mod waves;

@@ -35,6 +35,9 @@ fn a_full_disk_refuses_writes_whole_goes_on_reading_and_recovers() {
     let mut rng = Rng::of_run(5);
     let dir = disk.path("data");
     let server = serve_new(&FLAGS, &dir);
+    // The ledger needs every version, and the default retention yields on a full disk.
+    let schema = b"table fruit { id: 0x1001; retain: 1d; }; table other { id: 0x2; retain: 1d; };";
+    assert_eq!(ask(&server.admin, "PUT", "/admin/schema", &[], schema).status, 200);
     let mut load = Load { value_bytes_max: 30_000, disk_may_fill: true, ..Load::default() };
     let mut ledger = Ledger::default();
 

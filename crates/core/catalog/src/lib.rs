@@ -4,6 +4,7 @@
 //! Each module depends only on the modules listed before it:
 //!
 //! * [`geo`], [`backups`], [`state`]: what every peer knows, such as atlas, schema and members;
+//! * [`policy`]: the rules for each table that follow from that state;
 //! * [`command`]: the changes that can be requested;
 //! * [`content`]: the pure functions that apply commands, the audit trail and the user keys;
 //! * [`supervisor`]: pure functions that decide when a moving cohort advances to its next state;
@@ -25,6 +26,7 @@ mod handle;
 mod known;
 pub mod link;
 pub mod machine;
+pub mod policy;
 mod recovery;
 pub mod recovery_plan;
 pub mod state;
@@ -38,6 +40,7 @@ pub use content::Content;
 pub use content::audit::AuditRecord;
 pub use content::keys::{KeyEntry, Keys};
 pub use errors::{CatalogError, OpenCatalogError};
+pub use geo::state::Admission;
 pub use handle::store::Freshness;
 pub use handle::{Catalog, CatalogInfo, CatalogOptions, RandomSource, Summary};
 pub use known::TwoBootstraps;

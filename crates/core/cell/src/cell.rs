@@ -39,7 +39,7 @@ use crate::rules::wire::{RowRequest, RowResponse};
 use crate::tasks::transactions;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use skein_catalog::geo::state::Admission;
+use skein_catalog::Admission;
 use skein_catalog::{Catalog, CatalogError, CatalogState, Command, Outcome, Requester};
 use skein_cohort::{MemoryWrite, RequestError};
 use skein_model::access::UserNumber;
@@ -286,12 +286,7 @@ impl Cell {
     ) -> BoxFuture<'_, ReadReply> {
         Box::pin(async move {
             let routes = self.peer.routes.borrow().clone();
-            let CatalogState { schema, geo, .. } = &*routes.state;
-            // Do not extend the TTL of a row in a replication group, because the extension would
-            // not be replicated to the other cells.
-            let is_due = reply.needs_extension()
-                && schema.memory(table).is_none()
-                && geo.range_of(table, &key).is_none();
+            let is_due = reply.needs_extension() && routes.state.extends_ttl(table, &key);
             let (true, Ok(place)) = (is_due, routes.place_at(row_hash(table, &key))) else { return reply };
             let request = RowRequest::ExtendTtl(table, key, reply.time);
             // The read itself has succeeded, so do not let the TTL extension delay the response for

@@ -15,6 +15,7 @@ const FLOORS: &[(&str, &[&str])] = &[
             "geo",
             "backups",
             "state",
+            "policy",
             "command",
             "content",
             "supervisor",

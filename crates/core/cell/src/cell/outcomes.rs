@@ -23,9 +23,9 @@ fn complete_since(state: &CatalogState, now: TxClock) -> TxClock {
     }
     let (since, kept_from) =
         (state.additions.active_since.unwrap_or(now), Lifetime::ClientId.kept_from(horizon(now)));
-    match &state.backups.restored {
+    match state.restored_to() {
         // The release that made the backup may have kept outcomes only until the default horizon.
-        Some(restored) => kept_from.max(horizon(restored.at)),
+        Some(at) => kept_from.max(horizon(at)),
         None if !state.additions.is_native => kept_from.max(horizon(since)),
         None if kept_from < horizon(since) => TxClock::ZERO,
         None => kept_from,

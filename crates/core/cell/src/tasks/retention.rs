@@ -13,14 +13,11 @@ use crate::rules::table_events::DroppedTable;
 use crate::tasks::runner::{Job, JobResult, Next};
 use crate::tasks::transactions;
 use pressure::DiskPressure;
-use skein_api::alerts::AlertKind;
+use skein_catalog::policy::HoldAlert;
 use skein_cohort::{Cohort, RequestError};
 use skein_model::ages::Ages;
-use skein_model::apps::APP_TABLES;
 use skein_model::planted::{self, Bug};
-use skein_model::system_tables::{
-    BULK_DELETIONS, DROPPED_TABLES, GEO_PROGRESS, INDEX_STATES, REPLICATED_TOMBSTONES,
-};
+use skein_model::system_tables::DROPPED_TABLES;
 use skein_model::{RaftGroupId, Retain, TableEvent, TableId, TxClock, TxId, TxOutcome, row_hash};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -31,14 +28,6 @@ use tokio::time::Instant;
 const RAISE_WITHIN: Duration = Duration::from_secs(10);
 /// The interval between warnings about the same problem.
 const WARNING_PERIOD: Duration = Duration::from_secs(60);
-
-/// The retention for replication link progress. It is short because progress is updated many times
-/// a second, and only recent versions are read.
-const PROGRESS_RETAIN: Retain = Retain::Micros(600_000_000);
-/// The minimum retention for replicated tombstones, which sets the step of their horizon.
-const TOMBSTONES_RETAIN: Retain = Retain::Micros(1_000_000);
-/// The retention for app tables. It is short because only backups read the event history.
-const APPS_RETAIN: Retain = Retain::Micros(10_000_000);
 
 /// The `apply-retention` job.
 #[derive(Default)]
@@ -57,26 +46,7 @@ impl Job for ApplyRetention {
         let peer = &cell.peer;
         let cohorts = peer.groups.all();
         let state = peer.catalog_state();
-        let mut tables: BTreeMap<TableId, Retain> =
-            state.schema.tables().map(|(_, table)| (table.id, table.retain)).collect();
-        // Keep bulk deletion records for the longest retention period of any table, because TTL
-        // repair needs them for as long as it can read the rows.
-        let reach = |retain: &Retain| retain.readable_until(TxClock::ZERO).unwrap_or(TxClock::MAX);
-        let longest =
-            tables.values().copied().filter(|it| reach(&Retain::default()) < reach(it)).max_by_key(reach);
-        tables.extend(longest.map(|retain| (BULK_DELETIONS, retain)));
-        if state.geo.version != 0 {
-            let tombstones = if state.geo.groups.is_empty() { PROGRESS_RETAIN } else { TOMBSTONES_RETAIN };
-            tables.extend([(GEO_PROGRESS, PROGRESS_RETAIN), (REPLICATED_TOMBSTONES, tombstones)]);
-        }
-        tables
-            .extend(APP_TABLES.iter().filter(|_| state.apps.version != 0).map(|table| (*table, APPS_RETAIN)));
-        for (table, config) in state.schema.configs() {
-            tables.extend(config.indexes.iter().map(|index| (index.rows, state.schema.retain(*table))));
-            // Keep the history of index states forever, because a time-travel query checks that its
-            // index was ready at the read timestamp.
-            tables.insert(INDEX_STATES, Retain::Forever);
-        }
+        let mut tables = state.retention();
         for chunks in cohorts.iter().flat_map(|(_, cohort)| cohort.rows().chunks_tables()) {
             let owner = chunks.owner_of_chunks().filter(|owner| state.schema.has(*owner));
             // Chunk tables inherit the retention of their owning table. If the owner is not in the
@@ -87,18 +57,14 @@ impl Job for ApplyRetention {
         // progress, all reshardings up to the current version have finished.
         let over = if state.resharding.is_none() { state.version } else { 0 };
         let (clock, now) = (peer.clocks.settled(), self.began.get_or_insert_with(Instant::now).elapsed());
-        let (pinned, keeps_for_groups) = (peer.pinned_history(), peer.keeps_history_for_groups());
-        // A group that was never rejoined also holds back the tombstones of all other groups.
-        match state.geo.former.keys().next() {
-            Some(name) => {
-                let why = format!(
-                    "the tables in group {name} are read-only; apply the group's document with this cell's \
-                     new ID {}, or run `skein group remove {name}`",
-                    peer.options.cell
-                );
-                peer.alerts.raise(AlertKind::GroupStuck, "restore", why);
+        let (cell_time, is_short_of_space) = (peer.now(), peer.is_short_of_space());
+        for HoldAlert { kind, subject, detail } in
+            state.hold_alerts(peer.options.cell, cell_time, is_short_of_space)
+        {
+            match detail {
+                Some(detail) => peer.alerts.raise(kind, subject, detail),
+                None => peer.alerts.clear(kind, subject),
             }
-            None => peer.alerts.clear(AlertKind::GroupStuck, "restore"),
         }
         self.pressure.measure(peer, &state.schema, &cohorts);
         self.ages.retain(|group, _| cohorts.iter().any(|(it, _)| it == group));
@@ -123,24 +89,15 @@ impl Job for ApplyRetention {
                 let deadline = Instant::now() + RAISE_WITHIN;
                 let latest = ages.before(pressure::KEPT_MIN, now);
                 let shortened = self.pressure.horizons(peer, &state.schema, (group, &cohort), latest);
-                let unless_pinned = |table: Option<TableId>, retain| {
-                    // Neither `keep` nor a shortage of space releases these tombstones, because
-                    // they are the only record of acknowledged deletions.
-                    if table == Some(REPLICATED_TOMBSTONES) && !planted::is(Bug::EarlyTombstone) {
-                        return oldest(retain).min(state.geo.replicated_until());
-                    }
+                let unless_held = |table: Option<TableId>, retain| {
                     let early = table.and_then(|it| shortened.get(&it)).copied().unwrap_or_default();
-                    let table = table.map(|table| table.owner_of_chunks().unwrap_or(table));
-                    let is_backed_up =
-                        table.is_none_or(|it| it != GEO_PROGRESS && state.schema.is_backed_up(it));
-                    // Replication groups also hold back the default horizon (where `table` is
-                    // `None`), because the origin index uses it.
-                    let groups = state.geo.of_table(table).filter(|_| keeps_for_groups).map(|group| {
-                        group.pinned.max(oldest(Retain::Micros(group.document.kept_for().as_micros() as u64)))
-                    });
-                    groups.chain(is_backed_up.then_some(pinned)).fold(oldest(retain).max(early), TxClock::min)
+                    let holds = state.history_holds(table, cell_time).into_iter();
+                    holds
+                        .filter(|hold| !(hold.yields && is_short_of_space))
+                        .map(|hold| hold.from.max(hold.longest.map_or(TxClock::ZERO, &oldest)))
+                        .fold(oldest(retain).max(early), TxClock::min)
                 };
-                let raised = cohort.raise_horizons(&tables, &unless_pinned, over, deadline).await;
+                let raised = cohort.raise_horizons(&tables, &unless_held, over, deadline).await;
                 match raised.and(purge_old_tables(peer, &cohort, &oldest, deadline).await) {
                     // If leadership has moved, the new leader raises the horizons.
                     Ok(_) | Err(RequestError::NotLeader { .. }) => {}
@@ -159,31 +116,6 @@ impl Job for ApplyRetention {
 }
 
 impl PeerState {
-    /// The oldest timestamp that backups need. Their pins are ignored while disk space is low.
-    fn pinned_history(&self) -> TxClock {
-        let pinned = self.catalog_state().backups.pinned(self.now());
-        if pinned.is_some() && self.is_short_of_space() {
-            let why = "disk space is low, so history is no longer kept for backups; backups may have gaps";
-            self.alerts.raise(AlertKind::BackupLate, "history", why);
-            return TxClock::MAX;
-        }
-        self.alerts.clear(AlertKind::BackupLate, "history");
-        pinned.unwrap_or(TxClock::MAX)
-    }
-
-    /// Whether history is retained for other cells in replication groups. False while disk space is
-    /// low.
-    fn keeps_history_for_groups(&self) -> bool {
-        if !self.catalog_state().geo.groups.is_empty() && self.is_short_of_space() {
-            let why = "disk space is low, so history is no longer kept for other cells; a disconnected \
-                 cell will need a full sync when it reconnects, and tombstones accumulate until then";
-            self.alerts.raise(AlertKind::CellBeyondRetention, "history", why);
-            return false;
-        }
-        self.alerts.clear(AlertKind::CellBeyondRetention, "history");
-        !planted::is(Bug::EarlyTombstone)
-    }
-
     fn is_short_of_space(&self) -> bool {
         // Ask for at least one byte: a new store has no files yet, and even a full drive has room
         // for zero bytes.

@@ -4,10 +4,12 @@
 
 mod finite;
 mod numbers;
+mod probe;
 mod rewrite;
 #[cfg(test)]
 mod tests;
 
 pub use finite::encode;
 pub use numbers::has_long_number;
-pub use rewrite::{Reader, rewrite};
+pub use probe::Reader;
+pub use rewrite::rewrite;

@@ -1,29 +1,15 @@
 //! A structural merge that restores what decoding and encoding a value has lost: the fields that
 //! its type ignores, the digits that a double lacks, and the spelling of instants.
 //!
-//! A stored field that the new value lacks was either removed or never decoded. To tell which, the
-//! stored value is decoded again with that field set to a number that is out of every type's range.
-//! Only a type that ignores the field accepts it.
+//! A stored field that the new value lacks was either removed or never decoded. The first merge
+//! lists these fields, [`Reader`] tells them apart, and a second merge restores the ignored ones.
 
-use crate::has_long_number;
-use serde::de::{Deserialize, DeserializeOwned, Deserializer, MapAccess, Visitor};
+use crate::{Reader, has_long_number};
+use serde::de::{Deserialize, Deserializer, MapAccess, Visitor};
 use serde_json::value::RawValue;
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
-
-const UNDECODABLE: &str = "1e999";
-
-/// A type as which a program has decoded a stored value.
-#[derive(Debug, Clone, Copy)]
-pub struct Reader(fn(&str) -> bool);
-
-impl Reader {
-    /// The reader for `T`.
-    pub fn of<T: DeserializeOwned>() -> Reader {
-        Reader(|json| serde_json::from_str::<T>(json).is_ok())
-    }
-}
 
 /// Returns `new`, completed with the parts of `stored` that none of the `readers` could see.
 ///
@@ -32,23 +18,32 @@ impl Reader {
 /// A message for the programmer, if such a part belongs to an array element that may have been
 /// either changed or removed.
 pub fn rewrite<'a>(stored: &'a str, new: &'a str, readers: &[Reader]) -> Result<Cow<'a, str>, String> {
-    // A reader that accepts the probe as a whole value, such as `RawValue`, has lost nothing.
-    if readers.is_empty() || readers.iter().any(|it| (it.0)(UNDECODABLE)) {
+    if readers.is_empty() || readers.iter().any(|it| it.is_raw()) {
         return Ok(new.into());
     }
-    Merge { stored, readers, ignored: BTreeMap::new(), restored: 0 }.value(stored.trim(), new.trim(), "", 0)
+    let (stored, new, mut merge) = (stored.trim(), new.trim(), Merge::default());
+    let merged = merge.value(stored, new, "", 0)?;
+    for reader in readers {
+        if !merge.missing.is_empty() {
+            merge.missing = reader.ignored(stored, merge.missing);
+        }
+    }
+    if merge.missing.is_empty() {
+        return Ok(merged);
+    }
+    Merge { ignored: merge.missing, ..Merge::default() }.value(stored, new, "", 0)
 }
 
 /// The fields of an object in their order, with their JSON text.
-struct Fields<'a>(Vec<(String, &'a str)>);
+pub(crate) struct Fields<'a, K>(pub(crate) Vec<(K, &'a str)>);
 
-impl<'de> Deserialize<'de> for Fields<'de> {
+impl<'de, K: Deserialize<'de>> Deserialize<'de> for Fields<'de, K> {
     fn deserialize<D: Deserializer<'de>>(json: D) -> Result<Self, D::Error> {
         json.deserialize_map(Fields(Vec::new()))
     }
 }
 
-impl<'de> Visitor<'de> for Fields<'de> {
+impl<'de, K: Deserialize<'de>> Visitor<'de> for Fields<'de, K> {
     type Value = Self;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -56,7 +51,7 @@ impl<'de> Visitor<'de> for Fields<'de> {
     }
 
     fn visit_map<A: MapAccess<'de>>(mut self, mut fields: A) -> Result<Self, A::Error> {
-        while let Some((name, value)) = fields.next_entry::<String, &RawValue>()? {
+        while let Some((name, value)) = fields.next_entry::<K, &RawValue>()? {
             self.0.push((name, value.get()));
         }
         Ok(self)
@@ -75,7 +70,7 @@ impl<'a> Pair<'a> {
     const DEPTH_MAX: usize = 128;
 
     fn of(old: &'a str, new: &'a str, depth: usize) -> Pair<'a> {
-        let fields = |json: &'a str| serde_json::from_str::<Fields<'a>>(json).ok().map(|it| it.0);
+        let fields = |json: &'a str| serde_json::from_str::<Fields<'a, String>>(json).ok().map(|it| it.0);
         let elements = |json: &'a str| {
             let elements = serde_json::from_str::<Vec<&'a RawValue>>(json).ok()?;
             Some(elements.into_iter().map(RawValue::get).collect::<Vec<_>>())
@@ -119,21 +114,22 @@ fn agree(old: &str, new: &str, depth: usize) -> bool {
         }
 }
 
-struct Merge<'a, 'r> {
-    stored: &'a str,
-    readers: &'r [Reader],
-    /// Whether the readers ignore a path. All elements of an array share their paths.
-    ignored: BTreeMap<String, bool>,
+#[derive(Default)]
+struct Merge {
+    /// The addresses of the stored fields that are to be restored.
+    ignored: BTreeSet<usize>,
+    /// The addresses of the other stored fields that the new value lacks.
+    missing: BTreeSet<usize>,
     /// The number of fields and long numbers that have been restored.
     restored: usize,
 }
 
-impl<'a> Merge<'a, '_> {
+impl Merge {
     /// The number of elements that are compared with an element to find where it has moved.
     const SEARCH_MAX: usize = 256;
 
     /// `old` is a slice of the stored text.
-    fn value(
+    fn value<'a>(
         &mut self,
         old: &'a str,
         new: &'a str,
@@ -158,7 +154,7 @@ impl<'a> Merge<'a, '_> {
         })
     }
 
-    fn fields(
+    fn fields<'a>(
         &mut self,
         old: Vec<(String, &'a str)>,
         new: Vec<(String, &'a str)>,
@@ -172,11 +168,11 @@ impl<'a> Merge<'a, '_> {
             let path = format!("{path}/{name}");
             match given.get(name.as_str()) {
                 Some(new) => merged.push(field(name, &self.value(old, new, &path, depth + 1)?)),
-                None if self.is_ignored(old, path) => {
+                None if self.ignored.contains(&old.as_ptr().addr()) => {
                     self.restored += 1;
                     merged.push(field(name, old));
                 }
-                None => {}
+                None => _ = self.missing.insert(old.as_ptr().addr()),
             }
         }
         let stored: BTreeSet<&String> = old.iter().map(|(name, _)| name).collect();
@@ -184,18 +180,9 @@ impl<'a> Merge<'a, '_> {
         Ok(merged)
     }
 
-    fn is_ignored(&mut self, part: &str, path: String) -> bool {
-        let (stored, readers) = (self.stored, self.readers);
-        *self.ignored.entry(path).or_insert_with(|| {
-            let start = part.as_ptr().addr() - stored.as_ptr().addr();
-            let probe = [&stored[..start], UNDECODABLE, &stored[start + part.len()..]].concat();
-            readers.iter().all(|it| (it.0)(&probe))
-        })
-    }
-
     /// Pairs each new element with an unchanged old one. If the array has the same length, the rest
     /// were changed in place.
-    fn elements(
+    fn elements<'a>(
         &mut self,
         old: &[&'a str],
         new: &[&'a str],

@@ -112,3 +112,106 @@ fn random_values_survive_a_read_modify_write() {
         assert_eq!(modify(&stored, |it: &mut Line| it.n = 2).unwrap(), expected, "seed {seed}");
     }
 }
+
+/// Changes a value whose text has apostrophes for quotes.
+fn modified<T: Serialize + DeserializeOwned>(stored: &str, change: impl FnOnce(&mut T)) -> String {
+    modify(&stored.replace('\'', "\""), change).unwrap().replace('"', "'")
+}
+
+#[test]
+fn a_flattened_struct_keeps_unknown_fields_and_loses_removed_ones() {
+    #[derive(Serialize, Deserialize)]
+    struct Flat<T> {
+        id: u32,
+        #[serde(flatten)]
+        rest: T,
+    }
+    let stored = "{'id':1,'note':'x','lines':[{'n':1,'a':null}],'c':{'d':3}}";
+    let without_note = "{'id':1,'lines':[{'n':1,'a':null}],'c':{'d':3}}";
+    assert_eq!(modified(stored, |it: &mut Flat<Order>| it.id = 2), stored.replace("'id':1", "'id':2"));
+    assert_eq!(modified(stored, |it: &mut Flat<Order>| it.rest.note = None), without_note);
+    let remove = |it: &mut Flat<Option<Order>>| it.rest.as_mut().unwrap().note = None;
+    assert_eq!(modified(stored, remove), without_note);
+    let remove = |it: &mut Flat<serde_json::Map<String, Value>>| _ = it.rest.remove("note");
+    assert_eq!(modified(stored, remove), without_note);
+    let keyed = |it: &mut std::collections::BTreeMap<u8, Flat<Line>>| it.retain(|key, _| *key == 7);
+    assert_eq!(
+        modified("{'7':{'id':1,'n':1,'a':1},'8':{'id':1,'n':1}}", keyed),
+        "{'7':{'id':1,'n':1,'a':1}}"
+    );
+}
+
+#[test]
+fn each_variant_of_an_enum_has_its_own_unknown_fields() {
+    macro_rules! check {
+        ($form:meta, $stored:literal, $expected:literal) => {{
+            #[derive(Serialize, Deserialize)]
+            #[$form]
+            enum Payment {
+                Card {
+                    card: u32,
+                    #[serde(skip_serializing_if = "Option::is_none")]
+                    note: Option<String>,
+                },
+                Cash {
+                    cash: u32,
+                },
+            }
+            let clear = |payments: &mut Vec<Payment>| {
+                for payment in payments {
+                    if let Payment::Card { note, .. } = payment {
+                        *note = None;
+                    }
+                }
+            };
+            assert_eq!(modified($stored, clear), $expected);
+        }};
+    }
+    check!(
+        serde(tag = "t"),
+        "[{'t':'Cash','cash':1,'note':'a'},{'t':'Card','card':2,'note':'b','x':1}]",
+        "[{'t':'Cash','cash':1,'note':'a'},{'t':'Card','card':2,'x':1}]"
+    );
+    check!(
+        serde(tag = "t", content = "c"),
+        "[{'t':'Cash','c':{'cash':1,'note':'a'}},{'c':{'card':2,'note':'b','x':1},'t':'Card'}]",
+        "[{'t':'Cash','c':{'cash':1,'note':'a'}},{'c':{'card':2,'x':1},'t':'Card'}]"
+    );
+    check!(
+        serde(untagged),
+        "[{'card':2,'note':'b','x':1},{'cash':1,'y':2}]",
+        "[{'card':2,'x':1},{'cash':1,'y':2}]"
+    );
+    check!(
+        serde(rename_all = "lowercase"),
+        "[{'cash':{'cash':1,'note':'a'}},{'card':{'card':2,'note':'b','x':1}}]",
+        "[{'cash':{'cash':1,'note':'a'}},{'card':{'card':2,'x':1}}]"
+    );
+}
+
+#[test]
+fn a_field_that_chose_an_untagged_variant_is_not_restored() {
+    #[derive(Serialize, Deserialize)]
+    #[serde(untagged)]
+    enum User {
+        Named { id: u32, name: String },
+        Anonymous { id: u32 },
+    }
+    let anonymise = |it: &mut User| *it = User::Anonymous { id: 1 };
+    assert_eq!(modified("{'id':1,'name':'Ann','x':1}", anonymise), "{'id':1,'x':1}");
+}
+
+#[test]
+fn raw_text_has_no_unknown_fields() {
+    type Raw = Box<serde_json::value::RawValue>;
+    #[derive(Serialize, Deserialize)]
+    struct Envelope {
+        body: Raw,
+    }
+    let empty = || serde_json::value::to_raw_value(&json!({})).unwrap();
+    assert_eq!(
+        modified("{'body':{'a':1},'x':1}", |it: &mut Envelope| it.body = empty()),
+        "{'body':{},'x':1}"
+    );
+    assert_eq!(modified("{'a':1}", |it: &mut Raw| *it = empty()), "{}");
+}

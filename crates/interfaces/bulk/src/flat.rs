@@ -55,7 +55,8 @@ pub fn needs_apostrophe(text: &str) -> bool {
             && MONTHS.split(' ').any(|month| word.starts_with(month))
     };
     let is_literal = || rest.trim().is_empty() && literal(word).is_some();
-    word.is_empty() || is_literal() || is_date()
+    // Only a header may have the name of the key's column, so that exports can be concatenated.
+    word.is_empty() || is_literal() || is_date() || text == KEY
 }
 
 /// Appends the JSON of a CSV cell that is not empty.

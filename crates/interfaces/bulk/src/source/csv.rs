@@ -10,7 +10,7 @@ pub use types::ColumnTypes;
 
 use super::columns::{Cells, Columns};
 use super::input::Peekable;
-use super::{Format, NAME_ENCODING, Observations, Row, Source, clip, wrong_option};
+use super::{Format, NAME_ENCODING, Observations, Row, Source, clip, malformed, wrong_option};
 use crate::complaints::BadLine;
 use crate::flat;
 use crate::options::{DecimalMark, ReadOptions};
@@ -74,6 +74,30 @@ impl Csv {
             totals_line: None,
             layout,
         })
+    }
+
+    /// Advances to the next row. Concatenated exports each have their own columns, but in other
+    /// files a line that looks like a new header could also be a row.
+    fn next_row(&mut self) -> io::Result<bool> {
+        while self.layout.next_row(&mut self.records)? {
+            let record = &self.records.record;
+            let begins_export = record.cells().any(|cell| cell.bytes == flat::KEY.as_bytes());
+            let is_export = self.format() == Format::Rows;
+            if begins_export && is_export {
+                self.layout.change_header(record);
+                self.columns =
+                    Columns::new(self.layout.names.clone(), &ReadOptions::default(), &self.observed)?;
+            } else if !is_export && (begins_export || self.layout.is_reordered_header(record)) {
+                return Err(malformed(format!(
+                    "line {} looks like the header of another file, with other columns; import each file \
+                     separately",
+                    record.line
+                )));
+            } else {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
     /// Converts the current record.
@@ -158,28 +182,27 @@ impl Csv {
             }
             0 < escapes
         };
-        // psql writes no header by default. Under one, empty values and the quotes that a
-        // spreadsheet would write are taken at face value.
-        let has_header = self.layout.header_line != 0;
-        let is_usual = |bytes: &[u8]| {
-            let has = |set: &[u8]| bytes.iter().any(|byte| set.contains(byte));
-            let is_like_rows = has(b"\n") && has(b"\t");
-            bytes.is_empty() || has(b"\",;\t\r\n") && !is_like_rows
-        };
-        let doubt = |cell: Cell<'_>| {
+        let layout = &self.layout;
+        // psql's text has no title and no quotes in its header, and `\copy` ends lines with LF.
+        let is_from_spreadsheet =
+            layout.is_header_quoted || layout.has_title || layout.is_from_windows && layout.header_line != 0;
+        let doubt = |(at, cell): (usize, Cell<'_>)| {
             let text = || clip(&String::from_utf8_lossy(cell.bytes));
             if cell.is_quoted {
-                let is_settled = self.layout.is_header_quoted || has_header && is_usual(cell.bytes);
+                let is_like_rows = cell.bytes.contains(&b'\n') && cell.bytes.contains(&b'\t');
+                let is_settled = layout.is_header_quoted || is_from_spreadsheet && !is_like_rows;
                 (!is_settled).then(|| format!("the value {:?}, whose quotes could be part of it", text()))
             } else if cell.bytes.is_empty() {
-                let is_settled = has_header || self.is_null_named;
+                let is_stored = layout.names.get(at).is_some_and(|name| !name.is_empty());
+                let is_settled =
+                    is_from_spreadsheet || self.is_null_named || !is_stored || !self.types.is_text(at);
                 (!is_settled).then(|| "an empty value, which could be null or the empty string".to_owned())
             } else {
                 is_escaped(cell.bytes)
                     .then(|| format!("the value {}, whose backslash could be an escape", text()))
             }
         };
-        let Some(doubt) = record.cells().find_map(doubt) else { return Ok(()) };
+        let Some(doubt) = record.cells().enumerate().find_map(doubt) else { return Ok(()) };
         Err(wrong_option(format!(
             "line {} has {doubt}; add --format postgres if psql wrote the file, and otherwise --format tsv",
             record.line
@@ -189,7 +212,7 @@ impl Csv {
 
 impl Source for Csv {
     fn next(&mut self) -> io::Result<Option<Result<Row, BadLine>>> {
-        if !self.layout.next_row(&mut self.records)? {
+        if !self.next_row()? {
             if let Some(line) = self.totals_line.take() {
                 self.observed
                     .notice(format!("line {line} looks like a row of totals, and was read as a row"));

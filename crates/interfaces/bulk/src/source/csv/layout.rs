@@ -29,6 +29,8 @@ pub struct Layout {
     pub is_header_padded: bool,
     /// Whether the header has quotes around any name.
     pub is_header_quoted: bool,
+    /// Whether the first line ends with CR LF.
+    pub is_from_windows: bool,
     /// Whether to remove the spaces around unquoted values.
     pub trims: bool,
     /// The unquoted text that stands for null.
@@ -187,12 +189,9 @@ impl Layout {
             )));
         }
         let has_header = options.columns.is_empty() || options.header_line.is_some();
-        let mut names = if options.columns.is_empty() { &first.names } else { &options.columns }.clone();
+        let names = if options.columns.is_empty() { &first.names } else { &options.columns }.clone();
         if names.iter().any(|name| name.contains('\u{fffd}')) {
             return Err(wrong_option(format!("line {} is not valid text; {NAME_ENCODING}", first.line)));
-        }
-        if is_export(&names) {
-            names.iter_mut().filter(|name| name.starts_with('\'')).for_each(|name| _ = name.remove(0));
         }
         let is_spaced = reading.records[at..].iter().take(2).any(|record| record.is_spaced);
         let null = if reading.dialect.is_postgres { "\\N" } else { "" };
@@ -204,8 +203,14 @@ impl Layout {
             is_header_quoted: has_header && first.is_quoted,
             trims: options.spaces.map_or(is_spaced && !reading.dialect.is_postgres, |it| it == Spaces::Trim),
             null: options.null.clone().unwrap_or_else(|| null.to_owned()),
-            names,
+            is_from_windows: memchr::memchr(b'\n', sample).is_some_and(|at| sample[..at].ends_with(b"\r")),
+            names: column_names(names),
         })
+    }
+
+    /// Adopts the header of a further export in the same file.
+    pub fn change_header(&mut self, header: &Record) {
+        self.names = column_names(header.names());
     }
 
     /// Advances to the next record after the header.
@@ -239,10 +244,19 @@ impl Layout {
         }
         let is_header =
             record.cells().zip(&self.names).all(|(cell, name)| cell.bytes.trim_ascii() == name.as_bytes());
-        if is_header && 1 < columns && !is_export(&self.names) {
+        if is_header && 1 < columns {
             return Err("the line repeats the header".to_owned());
         }
         Ok(())
+    }
+
+    /// Whether a record has the names of all columns, but in another order.
+    pub fn is_reordered_header(&self, record: &Record) -> bool {
+        let is_name = |cell: Cell<'_>| self.names.iter().any(|it| it.as_bytes() == cell.bytes.trim_ascii());
+        record.cells().len() == self.names.len() && record.cells().all(is_name) && {
+            let names = record.names();
+            names != self.names && self.names.iter().all(|name| names.contains(name))
+        }
     }
 
     /// The content of a cell, or `None` if it is null.
@@ -250,6 +264,14 @@ impl Layout {
         let bytes = if self.trims && !cell.is_quoted { cell.bytes.trim_ascii() } else { cell.bytes };
         (cell.is_quoted || bytes != self.null.as_bytes()).then_some(bytes)
     }
+}
+
+/// Removes the apostrophes with which an export protects its column names.
+fn column_names(mut names: Vec<String>) -> Vec<String> {
+    if is_export(&names) {
+        names.iter_mut().filter(|name| name.starts_with('\'')).for_each(|name| _ = name.remove(0));
+    }
+    names
 }
 
 /// Explains why no record is the header.

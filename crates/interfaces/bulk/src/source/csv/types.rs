@@ -97,6 +97,11 @@ impl ColumnTypes {
         Ok(ColumnTypes { types, marks: vec![mark; names.len()], key_columns })
     }
 
+    /// Whether a column's values are stored as strings.
+    pub fn is_text(&self, at: usize) -> bool {
+        self.types.get(at).is_none_or(|it| it.is_none_or(|it| it == ColumnType::Text))
+    }
+
     pub fn needs_survey(&self) -> bool {
         (0..self.types.len()).any(|at| self.is_undecided(at))
     }

@@ -62,6 +62,14 @@ fn any_values_survive() {
 }
 
 #[test]
+fn concatenated_exports_keep_their_own_columns() {
+    let values = [r#"{"a":1,"=b":"x"}"#, r#"{"=b":"y","a":2}"#, r#"{"c":"skein:key"}"#, "7", "8"];
+    let files = values.map(|value| line("skein:key", value));
+    let table = files.iter().flat_map(|lines| convert(lines, ExportFormat::Csv));
+    assert_eq!(rows(&Vec::from_iter(table)), rows(files.concat().as_bytes()));
+}
+
+#[test]
 fn binary_keys_ttls_media_types_and_parts_survive() {
     assert_survives(concat!(
         r#"{"keyBase64":"/w==","time":1700000000000000,"expires":9000000000000001,"idle":60,"value":{"a":1}}"#,

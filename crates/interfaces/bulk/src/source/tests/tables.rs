@@ -206,16 +206,17 @@ fn text_that_psql_could_have_written_needs_a_format() {
     for text in ["1\t\"Big\" Joe\n", "1\t\"Big\n", "1\ta\n2\t\"Big\n"] {
         assert_stops("-", flags, text, &["--format postgres"]);
     }
-    for text in ["id\ta\n7\t\"quoted\"\n", "id\ta\n7\t\"a\n8\tb\"\n"] {
-        assert_stops("-", "--key id", text, &["--format postgres", "--format tsv"]);
+    for text in ["7\t\"quoted\"\n", "7\t\"a\n8\tb\"\n", "7\t\"a, b\"\n", "7\t\n"] {
+        assert_stops("a.tsv", "--key id", format!("id\ta\n{text}"), &["--format postgres", "--format tsv"]);
     }
     assert_eq!(
         values("-", &format!("{flags} --format postgres"), "7\t\"q\"\n8\t\n"),
         [r#"{"id":"7","a":"\"q\""}"#, r#"{"id":"8","a":""}"#]
     );
-    for text in ["id\ta\n7\t\"a, b\"\n8\t\n", "\"id\"\t\"a\"\n7\t\"a\"\n8\t\n"] {
+    for text in ["id\ta\r\n7\t\"a, b\"\r\n8\t\r\n", "\"id\"\t\"a\"\n7\t\"a\"\n8\t\n"] {
         assert_eq!(values("-", "--key id", text).len(), 2);
     }
+    assert_eq!(values("-", "--key id --numbers", "id\ta\nk\t\nl\t5\n")[0], r#"{"id":"k","a":null}"#);
 }
 
 #[test]
@@ -224,6 +225,14 @@ fn the_header_of_a_concatenated_file_is_not_a_row() {
         let rows = read("-", "--key id", format!("{header}1;x\r\n{header}2;y\r\n"));
         assert_eq!(rows[1], Err((3, "the line repeats the header".to_owned())));
         assert_eq!(rows[2], ok("2", r#"{"id":"2","a":"y"}"#));
+    }
+    for header in ["a,id", "skein:key,a"] {
+        assert_stops(
+            "-",
+            "--key id",
+            format!("id,a\n1,x\n{header}\ny,2\n"),
+            &["line 3 looks like the header"],
+        );
     }
 }
 

@@ -67,8 +67,12 @@ pub struct RewindBody {
     pub triggers: Vec<String>,
     /// A timestamp that precedes all writes made by the rewind, in microseconds since 1970.
     pub before: u64,
-    /// If the request ended early, the percent-encoded `key` parameter for the next request.
+    /// If the request ended early, the percent-encoded `from` parameter for the next request.
     pub next: Option<String>,
+    /// The number of rows that an unfinished rewind has prepared to write. Only its last response
+    /// counts them in `rows`.
+    #[serde(default)]
+    pub staged: u64,
     /// If the request specified `expired`, the percent-encoded keys of the rows that cannot be
     /// restored because they would now violate a unique index.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]

@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use skein_model::access::{AccessState, GrantTimes};
 use skein_model::limits::SKEW_MAX_MICROS;
 use skein_model::schedule::Keep;
-use skein_model::{HostId, TxClock};
+use skein_model::{HostId, TxClock, Value};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -38,6 +38,36 @@ pub struct Restored {
     pub at: TxClock,
     /// When the new cell started. The old cell's writes between `at` and this timestamp are undone.
     pub start: TxClock,
+}
+
+impl Restored {
+    /// Whether a client that read a row at this timestamp may have seen writes that the restore has
+    /// undone.
+    pub fn undoes(&self, time: TxClock) -> bool {
+        self.at < time && time < self.start
+    }
+}
+
+/// A row of [`CATALOG_HISTORY`](skein_model::system_tables::CATALOG_HISTORY). The catalog has no
+/// timestamps, so the row's timestamp orders the change among the writes to other rows.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum CatalogChange {
+    /// The schema was replaced.
+    Schema {
+        /// The schema version.
+        version: u64,
+        /// The schema's text.
+        text: String,
+    },
+    /// A key was written or deleted.
+    Key {
+        /// The index of the change in the catalog's log.
+        index: u64,
+        /// The key.
+        key: String,
+        /// The new value.
+        value: Option<Value>,
+    },
 }
 
 /// A target that is expected to receive scheduled backups until an operator deregisters it.
@@ -93,6 +123,8 @@ pub enum BackupChange {
     Forget(String),
     /// Installs the times of the restored users' grants. Needs cell version 0.10.
     GrantTimes(GrantTimes),
+    /// Records the restores that preceded this cell's own. Needs cell version 0.10.
+    EarlierRestores(Vec<Restored>),
 }
 
 impl BackupState {
@@ -104,12 +136,6 @@ impl BackupState {
     /// The oldest timestamp that any pin keeps readable.
     pub fn pinned(&self, now: TxClock) -> Option<TxClock> {
         self.pins.values().filter(|(_, ends)| now < *ends).map(|(time, _)| *time).min()
-    }
-
-    /// Whether a client that read a row at this timestamp may have seen writes that a restore has
-    /// undone.
-    pub fn is_undone(&self, time: TxClock) -> bool {
-        self.restored.as_ref().is_some_and(|restored| restored.at < time && time < restored.start)
     }
 
     /// The timestamp from which transaction outcomes are known. If a server generated a

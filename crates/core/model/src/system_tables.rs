@@ -76,6 +76,8 @@ system_tables! {
     RANGES = 23,
     /// The [writes](crate::ranges::StagedWrite) that wait for a range operation to apply them.
     STAGED_WRITES = 24,
+    /// The latest change to the schema and to each catalog key, for point-in-time recovery.
+    CATALOG_HISTORY = 28,
     /// The first ID of a [partitioned](crate::partition) table. These tables belong to users.
     FIRST_PARTITIONED = 0x2000_0000,
     /// The large-value chunks for the first partitioned table. Those for the others follow.

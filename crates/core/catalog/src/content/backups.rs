@@ -35,6 +35,10 @@ pub(super) fn change(before: &CatalogState, change: &BackupChange) -> Option<Cat
             Arc::make_mut(&mut state.additions).grant_times = times.clone();
             return before.has(CellVersion::V0_10).then_some(state);
         }
+        BackupChange::EarlierRestores(restores) => {
+            Arc::make_mut(&mut state.additions).earlier_restores.clone_from(restores);
+            return before.has(CellVersion::V0_10).then_some(state);
+        }
     }
     (state.backups != before.backups).then_some(state)
 }

@@ -1,6 +1,7 @@
 //! The parts of the catalog that cell version 0.9 lacks. They are encoded directly after the cell
 //! version, and only once a later version is active.
 
+use crate::backups::Restored;
 use crate::state::upgrade::VersionRecord;
 use serde::de::{Error as _, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
@@ -24,6 +25,15 @@ pub struct Additions {
     pub sites: BTreeMap<HostId, PeerSite>,
     /// When each permission to read was granted.
     pub grant_times: GrantTimes,
+    /// The restores that led to the cell from which this one was restored, oldest first.
+    pub earlier_restores: Vec<Restored>,
+}
+
+impl super::CatalogState {
+    /// The restores that have led to this cell, oldest first.
+    pub fn restores(&self) -> impl Iterator<Item = &Restored> {
+        self.additions.earlier_restores.iter().chain(&self.backups.restored)
+    }
 }
 
 /// Where a peer stands, and how much it can hold.

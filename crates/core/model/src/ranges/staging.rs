@@ -20,6 +20,14 @@ impl StagingId {
     pub fn keys(self) -> KeyRange {
         KeyRange::of_prefix(&self.0.to_be_bytes())
     }
+
+    /// The keys that the staged write for one row can have.
+    pub fn keys_of_row(self, key: &Bytes) -> KeyRange {
+        let mut prefix = self.0.to_be_bytes().to_vec();
+        // Writing to memory cannot fail.
+        let _ = postcard::to_extend(key, &mut prefix);
+        KeyRange::of_prefix(&prefix)
+    }
 }
 
 /// A version that a row is going to get. A staging has at most one for each row.
@@ -71,6 +79,10 @@ mod tests {
             };
             assert!(
                 StagingId(3).keys().contains(&key) && row_hash(table, &key) == row_hash(TableId(1), b"k")
+            );
+            assert_eq!(
+                ["k", "kk", ""].map(|row| StagingId(3).keys_of_row(&row.into()).contains(&key)),
+                [true, false, false]
             );
             assert_eq!(StagedWrite::decode(&key, value), Some(write));
         }

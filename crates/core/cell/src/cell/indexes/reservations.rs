@@ -141,8 +141,9 @@ impl Cell {
     }
 
     /// Acquires the reservations on these index keys for this transaction. Acquisition is
-    /// all-or-nothing, so the transaction holds none of them while waiting.
-    async fn take_reservations(
+    /// all-or-nothing, so the transaction holds none of them while waiting. Another transaction
+    /// can add one of the keys only after this one has committed or has been aborted.
+    pub async fn take_reservations(
         &self,
         id: &TxId,
         index_keys: &[Unreserved],

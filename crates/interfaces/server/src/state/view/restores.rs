@@ -9,14 +9,14 @@ impl View<'_> {
     /// Whether a client that saw a row at this timestamp may have seen writes that a restore has
     /// undone.
     pub(crate) fn is_undone(&self, time: TxClock) -> bool {
-        self.state.catalog.borrow().backups.is_undone(time)
+        self.state.catalog.borrow().restores().any(|restored| restored.undoes(time))
     }
 
     /// Rejects reads at, or starting from, a timestamp that a restore has undone.
     pub fn check_not_undone<const N: usize>(&self, times: [Option<TxClock>; N]) -> HttpResult<()> {
-        let backups = &self.state.catalog.borrow().backups;
-        let undone = times.into_iter().flatten().find(|time| backups.is_undone(*time));
-        let Some((time, restored)) = undone.zip(backups.restored.as_ref()) else { return Ok(()) };
+        let catalog = self.state.catalog.borrow();
+        let undone = |time| catalog.restores().find(|it| it.undoes(time)).map(|restored| (time, restored));
+        let Some((time, restored)) = times.into_iter().flatten().find_map(undone) else { return Ok(()) };
         let (at, start) = (restored.at, restored.start);
         let detail = format!(
             "The history at timestamp {time} was discarded by a restore to {at}. The history continues at \

@@ -4,14 +4,14 @@ mod event;
 mod idempotency;
 mod secrets;
 
-pub use event::{ChangedValue, EventKey, RowChange};
-pub use idempotency::{Provenance, RecordKey};
+pub use event::{ChangedValue, EventKey, RowChange, lane_hash};
+pub use idempotency::{Ancestry, Provenance, RecordKey};
 pub use secrets::{Secret, Secrets};
 
 use crate::system_tables::{
     APP_CHANGED_VALUES, APP_CODE, APP_EVENTS, APP_RUN_EXPIRY, APP_RUNS, DEAD_LETTERS, MARKERS,
 };
-use crate::{Marker, RowOp, Schema, Slice, TableId, TxClock, WriteOp, row_hash};
+use crate::{Marker, RowOp, Schema, Slice, TableId, TxClock, WriteOp};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -139,9 +139,9 @@ pub struct App {
 }
 
 impl App {
-    /// The row hash that places the calls and events with this key.
+    /// The hash that places the calls with this key.
     pub fn key_hash(&self, key: &[u8]) -> u32 {
-        row_hash(self.key_table, key)
+        lane_hash(self.key_table, key)
     }
 
     /// The table ID that [`App::key_hash`] uses.

@@ -8,6 +8,13 @@ use crate::{ContentType, RowOp, TableId, TxClock, Value, WriteOp, row_hash};
 use bytes::{Buf, BufMut, Bytes};
 use serde::{Deserialize, Serialize};
 
+/// The hash of the calls and events that refer to a row. It selects the row's cohort. The rows of a
+/// partition differ in its upper half, which selects no cohort, so that they have separate lanes.
+pub fn lane_hash(table: TableId, key: &[u8]) -> u32 {
+    let hash = row_hash(table, key);
+    if table.separator().is_some() { row_hash(TableId(0), key) & !0xffff | hash & 0xffff } else { hash }
+}
+
 /// Identifies an event. Keys sort in the order in which a queue delivers its events.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct EventKey {
@@ -17,7 +24,7 @@ pub struct EventKey {
     pub due: TxClock,
     /// Distinguishes events with the same due time.
     pub id: u64,
-    /// The event's [`row_hash`], which equals the hash of the associated row.
+    /// The event's [`row_hash`], which is the [`lane_hash`] of the associated row.
     pub hash: u32,
     /// The wall-clock time from which `due` was computed, or zero if `due` was given as an absolute
     /// time. If the clock is set back, this field identifies the events that were written before
@@ -83,8 +90,8 @@ impl EventKey {
     }
 }
 
-/// A write that fired a trigger. The write has the same timestamp as the first version of the event
-/// row.
+/// A write that fired a trigger. Unless it is [backdated](RowChange::backdated_event_value), the
+/// write has the same timestamp as the first version of the event row.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RowChange {
     /// The row's table.
@@ -117,11 +124,13 @@ impl RowChange {
     const TAG: u8 = 0;
     /// Replaces [`RowChange::TAG`] if the change is followed by the provenance of its write.
     const TAG_WITH_CAUSE: u8 = 1;
+    /// Replaces [`RowChange::TAG`] if the change is preceded by the timestamp of its write.
+    const TAG_WITH_TIME: u8 = 6;
 
     /// The key of the event. `position` is the index of the write within its transaction. `time` is
-    /// later than all previous writes to the row, and no later than this write.
+    /// later than that of all previous events of the row.
     pub fn event_key(&self, queue: QueueId, time: TxClock, position: usize) -> EventKey {
-        let hash = row_hash(self.table, &self.key);
+        let hash = lane_hash(self.table, &self.key);
         EventKey { queue, due: time, id: position as u64, hash, since: TxClock::ZERO }
     }
 
@@ -134,12 +143,28 @@ impl RowChange {
         Value { content_type: ContentType::binary(), bytes: bytes.into() }
     }
 
+    /// The value of an event that is written after the range operation that committed at `time`.
+    pub fn backdated_event_value(&self, time: TxClock) -> Value {
+        let bytes = binary::encode_tagged(RowChange::TAG_WITH_TIME, &(time, self));
+        Value { content_type: ContentType::binary(), bytes: bytes.into() }
+    }
+
+    /// The timestamp in a [`RowChange::backdated_event_value`]. `None` for any other event.
+    pub fn backdated_time(value: &[u8]) -> Option<TxClock> {
+        let (time, _change) =
+            postcard::take_from_bytes(value.strip_prefix(&[RowChange::TAG_WITH_TIME])?).ok()?;
+        Some(time)
+    }
+
     /// The inverse of [`RowChange::event_value`]. Returns `None` for any other event.
     pub fn of_event_value(value: &[u8]) -> Option<(RowChange, Option<Provenance>)> {
         match value.split_first()? {
             (&RowChange::TAG, rest) => Some((postcard::from_bytes(rest).ok()?, None)),
             (&RowChange::TAG_WITH_CAUSE, rest) => {
                 postcard::from_bytes(rest).ok().map(|(change, cause)| (change, Some(cause)))
+            }
+            (&RowChange::TAG_WITH_TIME, rest) => {
+                postcard::from_bytes::<(TxClock, _)>(rest).ok().map(|(_, change)| (change, None))
             }
             _ => None,
         }
@@ -158,11 +183,20 @@ mod tests {
         let expected = EventKey { queue: QueueId(3), due: TxClock(99), id: 2, hash, since: TxClock::ZERO };
         assert_eq!(EventKey::of_row(APP_EVENTS, &key), Some(expected));
         assert_eq!(row_hash(APP_CHANGED_VALUES, &expected.of_changed_value()), hash);
-        for cause in [None, Some(Provenance { id: 1, seed: 2, began: TxClock(3), is_in_every_cell: true })] {
+        let cause = Provenance { id: 1, seed: 2, began: TxClock(3), is_in_every_cell: true, ancestry: None };
+        for cause in [None, Some(cause)] {
             let value = change.event_value(cause);
             assert_eq!(RowChange::of_event_value(&value.bytes), Some((change.clone(), cause)));
         }
         let delayed = EventKey { since: TxClock(90), ..expected };
         assert_eq!(EventKey::of_row(APP_EVENTS, &delayed.in_table(APP_EVENTS)), Some(delayed));
+    }
+
+    #[test]
+    fn the_rows_of_a_partition_have_their_own_lanes_in_its_cohort() {
+        let table = TableId::partitioned(b'/', 1).unwrap();
+        let [one, other] = [b"acme/1", b"acme/2"].map(|key| lane_hash(table, key));
+        assert_ne!(one, other);
+        assert_eq!([one as u16, other as u16], [row_hash(table, b"acme/") as u16; 2]);
     }
 }

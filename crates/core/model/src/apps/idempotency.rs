@@ -19,6 +19,17 @@ pub struct Provenance {
     pub began: TxClock,
     /// Whether each cell creates the first cause for itself, as it does for a tick or an expiry.
     pub is_in_every_cell: bool,
+    /// Set if the direct cause has no idempotency record, and so may act differently next time.
+    pub ancestry: Option<Ancestry>,
+}
+
+/// Summarises a chain of transactions without idempotency records, each caused by the one before.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Ancestry {
+    /// The [`Provenance::id`] of the first transaction.
+    pub root: u128,
+    /// A digest of the identities of all events that the transactions have caused.
+    pub digest: u64,
 }
 
 /// The key of an idempotency record, which states that a transaction has written to a replication

@@ -100,7 +100,7 @@ mod tests {
     use super::*;
 
     const CALL: Provenance =
-        Provenance { id: 9 << 32 | 7, seed: 1, began: TxClock(5), is_in_every_cell: false };
+        Provenance { id: 9 << 32 | 7, seed: 1, began: TxClock(5), is_in_every_cell: false, ancestry: None };
 
     #[test]
     fn an_identity_depends_on_its_cause_and_its_step_but_not_on_the_seed() {

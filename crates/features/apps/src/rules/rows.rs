@@ -19,7 +19,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The leading format byte of a postcard-encoded value. Zero and one denote a [`RowChange`].
+/// The leading format byte of a postcard-encoded value. Zero, one and six denote a [`RowChange`].
 const FORMAT: u8 = 4;
 /// Replaces [`FORMAT`] for an event that is followed by its provenance. Requires cell version 0.10.
 const EVENT_WITH_PROVENANCE: u8 = 5;
@@ -263,6 +263,7 @@ impl Event {
                 let write = derive(cause, &[&change.table.0.to_le_bytes(), &change.key]);
                 Provenance { id: placed(write.id, key.hash), ..write }
             });
+            let time = RowChange::backdated_time(&value.bytes).unwrap_or(time);
             return Ok(Event { provenance, ..Event::of_change(key, change, time) });
         }
         let Some(bytes) = value.bytes.strip_prefix(&[EVENT_WITH_PROVENANCE]) else {
@@ -294,7 +295,7 @@ impl Event {
             } else {
                 placed(seed, self.first.hash)
             };
-            Provenance { id, seed, began: self.first.due, is_in_every_cell: is_tick }
+            Provenance { id, seed, began: self.first.due, is_in_every_cell: is_tick, ancestry: None }
         });
         of_transaction(own, handler, (step, self.steps_named(step, began)))
     }

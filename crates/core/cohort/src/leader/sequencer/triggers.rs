@@ -72,7 +72,8 @@ fn is_large(value: &Value) -> bool {
 fn cause_of(op: &RowOp, time: TxClock) -> Option<Provenance> {
     // Every cell in a group deletes an expired row, and gives the deletion the same origin.
     if let Some(Origin { time: began, .. }) = op.origin.filter(|_| expires(op)) {
-        return Some(Provenance { id: began.0.into(), seed: time.0.into(), began, is_in_every_cell: true });
+        let (id, seed) = (began.0.into(), time.0.into());
+        return Some(Provenance { id, seed, began, is_in_every_cell: true, ancestry: None });
     }
     op.attached.iter().find_map(|attachment| match attachment {
         Attachment::CausedBy(cause) => Some(**cause),
@@ -107,7 +108,11 @@ pub(super) fn events<'a>(
         let cause = cause_of(op, time).filter(|_| is_traced);
         let copy = written.filter(|value| copies_value && is_large(value));
         let copy = copy.map(|value| write(APP_CHANGED_VALUES, key.of_changed_value(), value.clone()));
-        Some(copy.into_iter().chain([write(APP_EVENTS, key.in_table(APP_EVENTS), change.event_value(cause))]))
+        let event = match op.backdated() {
+            Some(written) => change.backdated_event_value(written),
+            None => change.event_value(cause),
+        };
+        Some(copy.into_iter().chain([write(APP_EVENTS, key.in_table(APP_EVENTS), event)]))
     };
     fired.iter().filter_map(rows).flatten()
 }

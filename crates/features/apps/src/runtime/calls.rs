@@ -151,7 +151,7 @@ impl RoutedCall {
         let (number, fingerprint) = (self.run.0 >> 32, self.head(0).fingerprint);
         let key = self.request.key.as_deref().unwrap_or_default();
         let id = number_of(&[&number.to_le_bytes(), key, &fingerprint.to_le_bytes()]);
-        Some(Provenance { id, seed: self.seed, began: self.time, is_in_every_cell: false })
+        Some(Provenance { id, seed: self.seed, began: self.time, is_in_every_cell: false, ancestry: None })
     }
 
     /// The operations that point the other `runs` of [`Apps::possible_runs`] to this call's run.

@@ -9,9 +9,9 @@ use futures_util::future::BoxFuture;
 use serde::{Deserialize, Serialize};
 use skein_api::apps::DeadEvent;
 use skein_cell::{ScanRequest, ScanRow};
-use skein_model::apps::{App, ChangedValue, EventKey, RowChange};
+use skein_model::apps::{App, ChangedValue, EventKey, RowChange, lane_hash};
 use skein_model::system_tables::{APP_CHANGED_VALUES, DEAD_LETTERS};
-use skein_model::{CellVersion, ContentType, Expect, RowOp, TxClock, Value, WriteOp, row_hash};
+use skein_model::{CellVersion, ContentType, Expect, RowOp, TxClock, Value, WriteOp};
 
 /// The page size, in rows and bytes.
 const PAGE: (usize, usize) = (1000, 4 << 20);
@@ -152,7 +152,7 @@ impl Apps {
             let (rows, due) = self.scan(request, PAGE, step_deadline()).await?;
             let next = rows.last().map(|row| [&row.key[..], &[0]].concat().into());
             let event = |ScanRow { key, time, value, .. }| {
-                let (id, hash) = (self.0.cell.random_u64(), row_hash(table, &key));
+                let (id, hash) = (self.0.cell.random_u64(), lane_hash(table, &key));
                 let first = EventKey { queue, due, id, hash, since: due };
                 let (value, copy) = match value {
                     Some(value) if value.bytes.len() <= RowChange::COPIED_BYTES_MAX => {

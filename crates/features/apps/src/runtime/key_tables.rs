@@ -12,9 +12,9 @@ use crate::rules::error::AppError;
 use crate::rules::rows::{Input, RunId, RunPlace, decode, encode, later};
 use bytes::Bytes;
 use skein_cell::ScanRequest;
-use skein_model::apps::{App, EventKey};
+use skein_model::apps::{App, EventKey, lane_hash};
 use skein_model::system_tables::{APP_CODE, APP_EVENTS, APP_RUNS};
-use skein_model::{Expect, RowOp, TableId, TxClock, Value, WriteOp, locked, row_hash};
+use skein_model::{Expect, RowOp, TableId, TxClock, Value, WriteOp, locked};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -51,7 +51,7 @@ fn row_key(app: &str) -> Bytes {
 impl FormerTables {
     /// All hashes that a key has or had, except one.
     fn other_hashes(&self, app: &App, key: &[u8], except: u32) -> BTreeSet<u32> {
-        let former = self.tables.iter().map(|table| row_hash(*table, key));
+        let former = self.tables.iter().map(|table| lane_hash(*table, key));
         former.chain([app.key_hash(key)]).filter(|hash| *hash != except).collect()
     }
 }

@@ -13,6 +13,7 @@
 //! * [`reads`]: every read and scan is a snapshot at its timestamp, and includes the writes
 //!   acknowledged before it.
 //! * [`watches`]: watchers receive every version exactly once, and no others.
+//! * [`ranges`]: range operations are atomic, and held ranges have no phantoms.
 //!
 //! Each checker takes plain data and returns a description of the first violation. The checkers do
 //! not depend on a server, so both the single-cohort tests and the whole-cell simulator use them.
@@ -23,6 +24,7 @@ pub mod forgotten;
 pub mod history;
 pub mod linear;
 pub mod outcomes;
+pub mod ranges;
 pub mod reads;
 pub mod rows;
 pub mod serial;

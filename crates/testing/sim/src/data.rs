@@ -9,6 +9,7 @@ mod files;
 
 use super::machine::Machine;
 use super::plan::Plan;
+use super::progress::{Progress, soon};
 use super::rng::Rng;
 use super::shared::{Phase, Shared};
 use super::system::{NoStart, Place, System};
@@ -19,12 +20,10 @@ use skein_admin::Tables;
 use skein_cell::{Cell, RequestError, ScanRequest, ScanRow, TxOutcome};
 use skein_model::{RowOp, TableId, Transaction, TxClock};
 use skein_values::Values;
-use std::cell::RefCell;
-use std::fmt::Display;
 use std::rc::Rc;
 use std::time::Duration;
 use tokio::task::spawn_local;
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 
 const DOCUMENTS: TableId = TableId(30);
 const FILES: TableId = TableId(31);
@@ -39,16 +38,8 @@ pub fn simulate(seed: u64, trace: Trace) -> Result<Outcome, Box<Failure>> {
     run(CellWithData::default(), plan(seed), trace)
 }
 
-/// The operator's progress. If its peer crashes, the operator resumes from here.
-#[derive(Debug, Default)]
-struct Progress {
-    has_schema: bool,
-    waiting_for: String,
-    is_judged: bool,
-}
-
 #[derive(Default)]
-struct CellWithData(Rc<RefCell<Progress>>);
+struct CellWithData(Rc<Progress>);
 
 impl System for CellWithData {
     type Peer = WholePeer;
@@ -76,9 +67,7 @@ impl System for CellWithData {
     }
 
     fn unfinished(&self, phase: Phase) -> Option<String> {
-        let progress = self.0.borrow();
-        let is_done = if phase == Phase::Beginning { progress.has_schema } else { progress.is_judged };
-        (!is_done).then(|| progress.waiting_for.clone())
+        self.0.unfinished(phase)
     }
 }
 
@@ -86,7 +75,7 @@ impl System for CellWithData {
 #[derive(Clone)]
 struct DataSite {
     shared: Rc<Shared>,
-    progress: Rc<RefCell<Progress>>,
+    progress: Rc<Progress>,
     cell: Cell,
 }
 
@@ -110,9 +99,9 @@ impl DataSite {
 
     /// Adds and removes an index and empties tables under load, and then checks the result.
     async fn operate(self, mut rng: Rng) {
-        if !self.progress.borrow().has_schema {
+        if !self.progress.has_schema.get() {
             self.put_schema(false).await;
-            self.progress.borrow_mut().has_schema = true;
+            self.progress.has_schema.set(true);
         }
         let mut has_tags = false;
         while matches!(self.shared.phase.get(), Phase::Beginning | Phase::Chaos) {
@@ -126,18 +115,18 @@ impl DataSite {
                 self.put_schema(has_tags).await;
             }
         }
-        if self.progress.borrow().is_judged {
+        if self.progress.is_judged.get() {
             return;
         }
         self.put_schema(true).await;
         for _ in 0..12 {
             let mut compare = async || Box::pin(self.compare_query(&mut rng)).await;
-            while !self.insist("a query", &mut compare).await {
-                self.wait_for("the indexes".to_owned()).await;
+            while !self.progress.insist(&self.shared, "a query", &mut compare).await {
+                self.progress.wait_for(&self.shared, "the indexes".to_owned()).await;
             }
         }
         Box::pin(self.await_sweep()).await;
-        self.progress.borrow_mut().is_judged = true;
+        self.progress.is_judged.set(true);
     }
 
     async fn put_schema(&self, has_tags: bool) {
@@ -147,33 +136,21 @@ impl DataSite {
              table files {{ id: {}; retain: 1s; compress: zstd; }};",
             DOCUMENTS.0, FILES.0
         );
-        self.insist("the schema", &mut async || self.cell.admin().put_schema(&schema, None, soon()).await)
+        self.progress
+            .insist(&self.shared, "the schema", &mut async || {
+                self.cell.admin().put_schema(&schema, None, soon()).await
+            })
             .await;
         // Call `settle_indexes` only for the schema without the index on tags. Omitting the call
         // when that index is added tests that the cell builds it automatically.
         if !has_tags {
-            self.insist("the indexes", &mut async || {
-                Values::new(self.cell.clone()).settle_indexes(soon()).await
-            })
-            .await;
+            self.progress
+                .insist(&self.shared, "the indexes", &mut async || {
+                    Values::new(self.cell.clone()).settle_indexes(soon()).await
+                })
+                .await;
         }
         self.shared.trace.say(|| format!("operator: index on tags {has_tags}"));
-    }
-
-    async fn wait_for(&self, what: String) {
-        self.shared.trace.say(|| format!("operator: waiting for {what}"));
-        self.progress.borrow_mut().waiting_for = what;
-        sleep(Duration::from_millis(200)).await;
-    }
-
-    /// Retries a request until it succeeds.
-    async fn insist<T, E: Display>(&self, what: &str, request: &mut impl AsyncFnMut() -> Result<T, E>) -> T {
-        loop {
-            match request().await {
-                Ok(result) => return result,
-                Err(error) => self.wait_for(format!("{what}: {error}")).await,
-            }
-        }
     }
 
     async fn write(&self, ops: Vec<RowOp>, id_from_client: bool) -> Result<TxOutcome, RequestError> {
@@ -195,8 +172,4 @@ impl DataSite {
         }
         Ok((rows, scan.until()))
     }
-}
-
-fn soon() -> Instant {
-    Instant::now() + Duration::from_secs(5)
 }

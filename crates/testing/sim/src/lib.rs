@@ -13,6 +13,7 @@
 //! * [`geo`]: several cells that replicate tables to each other.
 //! * [`apps`]: the whole cell with an app, whose calls and events are checked.
 //! * [`data`]: the whole cell with indexes and large values.
+//! * [`ranges`]: the whole cell with partitioned tables, range holds and range deletions.
 //! * [`etcd`]: the whole cell with the etcd API.
 //! * [`contention`]: the whole cell with contended rows and reused transaction IDs.
 //! * [`rollbacks`]: the whole cell with restored snapshots, long outages and forced recoveries.
@@ -47,6 +48,8 @@ pub mod panics;
 pub mod partitions;
 pub mod plan;
 pub mod process;
+mod progress;
+pub mod ranges;
 pub mod rng;
 pub mod rollbacks;
 pub mod shared;

@@ -3,7 +3,9 @@
 
 use super::trace::Trace;
 use super::world::{Failure, Outcome};
-use super::{Plan, apps, cohorts, contention, data, etcd, geo, partitions, rollbacks, upgrades, whole};
+use super::{
+    Plan, apps, cohorts, contention, data, etcd, geo, partitions, ranges, rollbacks, upgrades, whole,
+};
 use crate::say;
 use serde::{Deserialize, Serialize};
 use skein_model::planted::{self, Bug};
@@ -39,6 +41,8 @@ pub enum What {
     Apps,
     /// The whole cell with indexes and large values.
     Data,
+    /// The whole cell with partitioned tables, range holds and range deletions.
+    Ranges,
     /// The whole cell with the etcd API.
     Etcd,
     /// The whole cell with contended rows and reused transaction IDs.
@@ -63,6 +67,7 @@ impl What {
             What::Procedures => "procedures",
             What::Apps => "apps",
             What::Data => "data",
+            What::Ranges => "ranges",
             What::Etcd => "etcd",
             What::Contention => "contention",
             What::Rollbacks => "rollbacks",
@@ -78,6 +83,7 @@ impl What {
             What::Groups | What::Loss | What::Drills | What::Procedures => geo::brief(self, seed),
             What::Apps => apps::plan(seed).brief(),
             What::Data => data::plan(seed).brief(),
+            What::Ranges => ranges::plan(seed).brief(),
             What::Etcd => etcd::plan(seed).brief(),
             What::Contention => contention::plan(seed).brief(),
             What::Rollbacks => rollbacks::plan(seed).brief(),
@@ -188,6 +194,7 @@ fn here(what: What, seed: u64, print: Print, moved: Arc<AtomicU64>) -> Report {
         What::Groups | What::Loss | What::Drills | What::Procedures => geo::simulate(what, seed, trace),
         What::Apps => apps::simulate(seed, trace),
         What::Data => data::simulate(seed, trace),
+        What::Ranges => ranges::simulate(seed, trace),
         What::Etcd => etcd::simulate(seed, trace),
         What::Contention => whole::simulate(contention::plan(seed), trace),
         What::Rollbacks => whole::simulate(rollbacks::plan(seed), trace),

@@ -422,6 +422,9 @@ impl Peer for WholePeer {
             let applied = cohort.status().applied_end;
             let broken = |error: &dyn std::fmt::Display| Trouble::Broken(format!("{group}: {error}"));
             let rows = cohort.rows();
+            if let Some(range) = rows.pending_ranges().iter().next() {
+                return Err(Trouble::Nothing(format!("{group}: {range:?} is not finished")));
+            }
             if let Some(wrong) = rows.misdated().map_err(|error| broken(&error))? {
                 return Err(broken(&wrong));
             }

@@ -85,17 +85,26 @@ impl DataSite {
         for look in 1.. {
             let mut needed = BTreeSet::new();
             for file in 0..COUNT {
-                for Extent { upload, bytes } in
-                    self.insist("a file", &mut async || self.read_file(file).await).await.0
+                for Extent { upload, bytes } in self
+                    .progress
+                    .insist(&self.shared, "a file", &mut async || self.read_file(file).await)
+                    .await
+                    .0
                 {
                     needed.extend([(upload, None), (upload, Some(bytes.start))]);
                 }
             }
-            let (stored, _) = self.insist("the parts", &mut async || self.scan(chunks).await).await;
+            let (stored, _) =
+                self.progress.insist(&self.shared, "the parts", &mut async || self.scan(chunks).await).await;
             if stored.len() == needed.len() {
                 return;
             }
-            self.wait_for(format!("{} hidden rows, and there are {}", needed.len(), stored.len())).await;
+            self.progress
+                .wait_for(
+                    &self.shared,
+                    format!("{} hidden rows, and there are {}", needed.len(), stored.len()),
+                )
+                .await;
             if look % IDLE_LOOKS == 0 {
                 self.shared.count("lives of uploads skipped");
                 self.shared

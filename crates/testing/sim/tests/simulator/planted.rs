@@ -14,6 +14,7 @@ fn search(bug: Bug, flags: &[&str]) -> bool {
         _ if bug.is_in_groups() => "groups",
         _ if bug.is_in_apps() => "apps",
         _ if bug.is_in_data() => "data",
+        _ if bug.is_in_ranges() => "ranges",
         _ if bug.is_in_etcd() => "etcd",
         _ if bug.is_in_rollbacks() => "rollbacks",
         _ if bug.is_in_upgrades() => "upgrades",

@@ -1,0 +1,65 @@
+use super::*;
+
+const TABLE: TableId = TableId(1);
+const RED: Document = Document { colour: Some(1), serial: 0 };
+const SECOND: u64 = 1_000_000;
+
+fn all() -> Selection {
+    Selection::of(TABLE, KeyRange::ALL)
+}
+
+fn commit(time: u64, effects: Effects) -> Commit {
+    Commit { time: TxClock(time), acknowledged: time, effects }
+}
+
+fn put(time: u64, key: &'static str, ttl: Option<Ttl>) -> Commit {
+    let writes = BTreeMap::from([(Row { table: TABLE, key: key.into() }, Write::Put(RED, ttl))]);
+    commit(time, Effects { writes, ..Effects::default() })
+}
+
+fn found(time: u64, key: &'static str) -> LiveRow {
+    (key.into(), TxClock(time), RED.json())
+}
+
+/// Two rows that are deleted together at timestamp 3.
+fn with_deletion() -> RangeHistory {
+    let deletion = commit(3, Effects { deleted: vec![all()], ..Effects::default() });
+    RangeHistory { commits: vec![deletion, put(1, "a", None), put(2, "b", None)], ..RangeHistory::default() }
+}
+
+#[test]
+fn a_hold_is_violated_by_an_insert_or_an_expiry_in_its_selection() {
+    let holds = |other: Commit, hold: Hold| {
+        let holder = commit(2 * SECOND, Effects { holds: vec![hold], ..Effects::default() });
+        check(&RangeHistory { commits: vec![other, holder], ..RangeHistory::default() }).is_ok()
+    };
+    let of_colour = |colour| Selection { entries: Some(KeyRange::of_prefix(&[colour])), ..all() };
+    let has_no_rows = |selection| holds(put(5, "a", None), Hold::Result(selection, Vec::new()));
+    assert_eq!([all(), of_colour(1), of_colour(2)].map(has_no_rows), [false, false, true]);
+    let lasts = |seconds| put(5, "a", Some(Ttl::fixed(seconds)));
+    let keeps_row = |seconds| holds(lasts(seconds), Hold::Result(all(), vec![found(5, "a")]));
+    assert_eq!([1, 2].map(keeps_row), [false, true]);
+    assert_eq!([4, 5].map(|since| holds(lasts(1), Hold::Writes(all(), TxClock(since)))), [false, true]);
+}
+
+#[test]
+fn a_read_sees_all_of_a_range_deletion_or_none_of_it() {
+    let passes = |at, rows: &[LiveRow], fresh_from| {
+        let snapshot = Snapshot { selection: all(), at: TxClock(at), rows: rows.to_vec(), fresh_from };
+        check(&RangeHistory { snapshots: vec![snapshot], ..with_deletion() }).is_ok()
+    };
+    let rows = [found(1, "a"), found(2, "b")];
+    assert!(passes(2, &rows, 0) && passes(3, &[], 4));
+    assert!(!passes(2, &rows[1..], 0) && !passes(3, &rows[1..], 0) && !passes(2, &rows, 4));
+}
+
+#[test]
+fn a_watch_reports_each_row_of_a_range_deletion() {
+    let passes = |keys: &[&'static str]| {
+        let versions = keys.iter().map(|key| (Bytes::from(*key), TxClock(3), None)).collect();
+        let watched = Watched { table: TABLE, from: TxClock(2), versions, to: Some(TxClock(3)) };
+        check(&RangeHistory { watched: vec![(KeyRange::ALL, watched)], ..with_deletion() }).is_ok()
+    };
+    assert!(passes(&["a", "b"]));
+    assert!(!passes(&["a"]) && !passes(&["a", "b", "b"]) && !passes(&["a", "b", "c"]));
+}

@@ -50,8 +50,12 @@ impl Slice {
         }
     }
 
-    /// Narrows this slice as far as possible without losing any of its rows in a key range.
+    /// Narrows this slice as far as possible without losing any of its rows in a key range. An
+    /// empty range is not narrowed, because clients scan one to get a timestamp for all cohorts.
     pub fn within(self, table: TableId, start: &[u8], end: Option<&[u8]>) -> Slice {
+        if end.is_some_and(|end| end <= start) {
+            return self;
+        }
         self.both(Slice::of_range(table, start, end)).unwrap_or(self)
     }
 }
@@ -82,6 +86,7 @@ mod tests {
             Slice::of_range(table(1), &start, end.as_deref()) != Slice::ALL
         };
         assert_eq!(["acme/", "acme/2027", "acme", ""].map(is_narrow), [true, true, false, false]);
+        assert_eq!(Slice::ALL.within(table(1), b"acme/", Some(b"acme/")), Slice::ALL);
     }
 
     proptest! {

@@ -338,6 +338,10 @@ fn put_schema(
         let detail = format!("Table {name} cannot move between memory and disk. Create a new table instead.");
         return Err(Refusal::BadSchema { detail });
     }
+    if !before.has(CellVersion::V0_10) && schema.tables().any(|(_, table)| table.id.separator().is_some()) {
+        let detail = "a partitioned table needs cell version 0.10; run `skein upgrade finalize` first";
+        return Err(Refusal::NotUpgraded { detail: detail.to_owned() });
+    }
     let managed = schema.check_managed(&before.schema);
     managed
         .and_then(|()| before.geo.check_schema(&schema))

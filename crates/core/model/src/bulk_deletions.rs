@@ -3,10 +3,12 @@
 //! A bulk deletion writes no tombstone for a row that has already expired. TTL repair restores rows
 //! that expired only because a clock was ahead, so it needs a record of bulk deletions to avoid
 //! resurrecting deleted rows. Each table has one row in [`BULK_DELETIONS`], with one version for
-//! each record.
+//! each record. A range deletion instead has a row in its transaction's cohort, whose key begins
+//! with that of the table's row.
 
+use crate::anchor::place;
 use crate::system_tables::BULK_DELETIONS;
-use crate::{ContentType, KeyRange, RowOp, TableId, TxClock, Value, WriteOp};
+use crate::{ContentType, KeyRange, RowOp, TableId, Ttl, TxClock, Value, WriteOp};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
@@ -36,6 +38,13 @@ impl BulkDeletion {
         let bytes = postcard::to_vec(self).unwrap_or_default().into();
         let value = Value { content_type: ContentType::binary(), bytes };
         RowOp::new(BULK_DELETIONS, BulkDeletion::key(table), WriteOp::Update(value))
+    }
+
+    /// Like [`BulkDeletion::record`], in the cohort of this hash. The row expires, so that such
+    /// rows do not accumulate, but the record stays in its history.
+    pub fn record_at(&self, table: TableId, hash: u32) -> RowOp {
+        let key = place(BULK_DELETIONS, BulkDeletion::key(table).to_vec(), hash);
+        RowOp { key, ttl: Some(Ttl::fixed(3600)), ..self.record(table) }
     }
 
     /// Whether the deletion would have removed the version with this key and timestamp.

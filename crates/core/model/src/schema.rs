@@ -9,6 +9,7 @@
 //! table thumb { id : 0x6; keep : memory; size : 256MiB; };
 //! table y2020 { id : 0x7; writes : no; backup : no; };
 //! table users { id : 0x8; index : city "/address/city"; unique : email; compress : zstd; };
+//! table notes { id : 0xFFFFFFFF2000002F; partition : "/"; };   # see `partition`
 //! ```
 //!
 //! The retention can also be `yesterday`, the default. Whitespace is insignificant. `resource
@@ -122,7 +123,14 @@ pub fn table_name_fault(name: &str) -> String {
 }
 
 fn clause(name: &str, id: TableId) -> String {
-    format!("table {name} {{ id: 0x{:X}; }};\n", id.0)
+    let quoted = |separator| serde_json::Value::from(char::from(separator).to_string());
+    let partition = id.separator().map_or_default(|separator| format!(" partition: {};", quoted(separator)));
+    format!("table {name} {{ id: 0x{:X};{partition} }};\n", id.0)
+}
+
+/// The byte that a `partition` setting stands for, if the setting is valid.
+pub fn parse_separator(text: &str) -> Option<u8> {
+    if let [separator] = text.as_bytes() { Some(*separator) } else { None }
 }
 
 /// A table definition in the schema.

@@ -8,6 +8,7 @@ use skein_catalog::state::table_ids::TableIds;
 use skein_catalog::{CatalogError, Refusal};
 use skein_cell::{Admin, PutSchemaError, RequestError, ScanRequest, ScanWindow};
 use skein_model::index::Index;
+use skein_model::schema::parse_separator;
 use skein_model::{Order, Pick, Schema, Slice, TableId, TableSettings, TxClock, is_table_name};
 use skein_server::http::problem::{Kind, Problem};
 use tokio::time::Instant;
@@ -29,6 +30,11 @@ pub struct TableSpec {
 }
 
 impl TableSpec {
+    /// The separator of a partitioned table. The schema reports an invalid one.
+    fn separator(&self) -> Option<u8> {
+        parse_separator(self.settings.get("partition")?.as_ref()?)
+    }
+
     /// The name of an existing index that the settings would redefine or remove.
     fn changed_index<'a>(&self, schema: &'a Schema, table: TableId) -> Option<&'a str> {
         let is_changed = |(name, index): &(&str, &Index)| {
@@ -106,7 +112,9 @@ impl Tables {
                     (None, _) => {
                         let id = match spec.id {
                             Some(id) => id,
-                            None => self.unused_table_id(&state.table_ids, deadline).await?,
+                            None => {
+                                self.unused_table_id(&state.table_ids, spec.separator(), deadline).await?
+                            }
                         };
                         if let Some(other) = schema.name_of(id) {
                             return Err(TableError::IdTaken { id, name: other.to_owned() });
@@ -163,12 +171,21 @@ impl Tables {
     }
 
     /// Finds an ID for a new table.
-    async fn unused_table_id(&self, used: &TableIds, deadline: Instant) -> Result<TableId, TableError> {
+    async fn unused_table_id(
+        &self,
+        used: &TableIds,
+        separator: Option<u8>,
+        deadline: Instant,
+    ) -> Result<TableId, TableError> {
         let mut from = TableId(0);
         // Double the step after each ID that has rows, because clients that address tables by ID,
         // without a schema, may have used many consecutive IDs.
         for step in 0..u64::BITS {
-            let id = used.unused_from(from).ok_or(TableError::NoId)?;
+            let id = match separator {
+                Some(separator) => used.unused_partitioned_from(separator, from),
+                None => used.unused_from(from),
+            };
+            let id = id.ok_or(TableError::NoId)?;
             if !self.has_versions(id, deadline).await? {
                 return Ok(id);
             }

@@ -44,6 +44,7 @@ pub fn install(cell: &Cell, server: &mut Extensions, log: RecentLog) {
     cell.start_job(balancer::BalanceAtlas::new(rescheduled.clone()));
     cell.start_job(token_expiry::WatchTokens);
     server.shared.insert(monitor::external::ExternalStats::default());
+    server.shared.insert(monitor::partitions::PartitionCensus::default());
     server.routes.extend(routes::routes());
     server.shared.insert(log);
     server.pages = Some(console::page);

@@ -4,6 +4,7 @@
 pub(crate) mod external;
 pub(crate) mod facts;
 mod history;
+pub(crate) mod partitions;
 pub(crate) mod plan;
 pub(crate) mod query;
 mod samples;
@@ -112,6 +113,7 @@ impl Job for RecordSeries {
         if let Some((before, began)) = &self.before {
             let seconds = (ended - *began).as_secs_f64();
             let load = view.monitor().hot.finish_window(seconds);
+            view.monitor().partitions.finish_window(seconds);
             let mut points = history::points(before, &samples, seconds);
             points.extend(history::cohort_points(&load, cell.atlas().cohorts.len()));
             let slot = ((wall_micros() + STEP / 2) / STEP).saturating_sub(1);

@@ -100,6 +100,32 @@ fn schemas() -> Value {
     let (row, number) =
         (json!({ "$ref": "#/components/schemas/Row" }), json!({ "type": ["integer", "string"] }));
     let hosts = json!({ "type": "array", "items": { "type": ["string", "integer"] } });
+    let operation = json!({
+        "type": "object",
+        "required": ["table", "op"],
+        "additionalProperties": false,
+        "properties": {
+            "table": { "type": "string" },
+            "key": { "type": "string" },
+            "keyBase64": { "type": "string", "contentEncoding": "base64" },
+            "prefix": { "type": "string" },
+            "prefixBase64": { "type": "string", "contentEncoding": "base64" },
+            "end": { "type": "string" },
+            "endBase64": { "type": "string", "contentEncoding": "base64" },
+            "is": {}, "from": {}, "to": {}, "through": { "type": "string" },
+            "op": { "enum": ["create", "hold", "put", "update", "delete", "add", "merge", "patch", "append"] },
+            "value": {},
+            "base64": { "type": "string", "contentEncoding": "base64" },
+            "contentType": { "type": "string" },
+            "encoded": { "type": "boolean" },
+            "ifMatch": { "type": "string" },
+            "ifNoneMatch": { "type": "string" },
+            "orSkip": { "type": "boolean" },
+            "create": { "type": "boolean" },
+            "at": { "type": "string" },
+            "conditionTxClock": number, "expiresIn": number, "by": number, "min": number, "max": number,
+        },
+    });
     json!({
         "Problem": {
             "type": "object",
@@ -176,27 +202,7 @@ fn schemas() -> Value {
         },
         "Batch": {
             "type": "array",
-            "items": {
-                "type": "object",
-                "required": ["table", "op"],
-                "additionalProperties": false,
-                "properties": {
-                    "table": { "type": "string" },
-                    "key": { "type": "string" },
-                    "keyBase64": { "type": "string", "contentEncoding": "base64" },
-                    "op": { "enum": ["create", "hold", "put", "update", "delete", "add", "merge", "patch", "append"] },
-                    "value": {},
-                    "base64": { "type": "string", "contentEncoding": "base64" },
-                    "contentType": { "type": "string" },
-                    "encoded": { "type": "boolean" },
-                    "ifMatch": { "type": "string" },
-                    "ifNoneMatch": { "type": "string" },
-                    "orSkip": { "type": "boolean" },
-                    "create": { "type": "boolean" },
-                    "at": { "type": "string" },
-                    "conditionTxClock": number, "expiresIn": number, "by": number, "min": number, "max": number,
-                },
-            },
+            "items": operation,
         },
         "Reclaim": {
             "type": "object",

@@ -38,6 +38,7 @@ pub(crate) enum PeerRequest {
     Drain(bool),
     ClockOffset,
     AcceptTime(TxClock),
+    BusiestPartitions,
 }
 
 impl PeerRequest {
@@ -56,6 +57,7 @@ impl PeerRequest {
             PeerRequest::Log { after, with_audit } => {
                 json!(view.shared::<RecentLog>()?.lines(after, with_audit))
             }
+            PeerRequest::BusiestPartitions => json!(monitor::partitions::busiest_here(view)),
             PeerRequest::Jobs => json!(view.cell()?.monitor().jobs()),
             PeerRequest::Drives => json!(view.cell()?.admin().drives().await),
             PeerRequest::ChangeDrives(change) => json!(drives::change(view, &change).await?),

@@ -1,6 +1,7 @@
 //! `GET /admin/status`: the cell's status as JSON. The `skein` commands parse it with the same
 //! types.
 
+use crate::monitor::partitions;
 use skein_api::operating::{Diagnosis, diagnose};
 use skein_api::status::CellStatus;
 use skein_server::View;
@@ -13,11 +14,15 @@ struct StatusBody {
     diagnosis: Diagnosis,
     #[serde(flatten)]
     status: CellStatus,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    partitions: Option<serde_json::Value>,
 }
 
 pub(crate) async fn status(view: &View<'_>) -> HttpResult {
-    let status = view.cell()?.monitor().status(view.deadline()).await;
-    let body = serde_json::to_vec(&StatusBody { diagnosis: diagnose(&status), status });
+    let monitor = view.cell()?.monitor();
+    let (status, partitions) = tokio::join!(monitor.status(view.deadline()), partitions::describe(view));
+    let body =
+        serde_json::to_vec(&StatusBody { diagnosis: diagnose(&status), status, partitions: partitions? });
     // Serialising strings, numbers and lists to JSON cannot fail.
     let body =
         body.map_err(|error| Problem::new(Kind::Internal, format!("cannot serialise the status: {error}")))?;

@@ -9,7 +9,7 @@ use futures_util::future::BoxFuture;
 use skein_cell::{Cell, IndexCoverage, IndexQuery, IndexScan, RequestError};
 use skein_model::index::Index;
 use skein_model::system_tables::INDEX_STATES;
-use skein_model::{TableId, TxClock};
+use skein_model::{KeyRange, TableId, TxClock};
 use state::{IndexState, TableIndexes};
 use std::collections::BTreeMap;
 use tokio::time::Instant;
@@ -42,9 +42,19 @@ impl Values {
         query: IndexQuery,
         deadline: Instant,
     ) -> BoxFuture<'_, Result<Result<IndexScan, Option<IndexState>>, RequestError>> {
+        self.query_index_within(query, KeyRange::ALL, deadline)
+    }
+
+    /// Like [`Values::query_index`], for the rows in a key range.
+    pub fn query_index_within(
+        &self,
+        query: IndexQuery,
+        rows: KeyRange,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<Result<IndexScan, Option<IndexState>>, RequestError>> {
         Box::pin(async move {
             loop {
-                let scan = self.search_index(query.clone(), deadline).await?;
+                let scan = self.search_index_within(query.clone(), rows.clone(), deadline).await?;
                 let (_, mut then) = self.table_indexes(query.table, Some(scan.until()), deadline).await?;
                 if then.states.remove(&query.index) == Some(IndexState::Ready) {
                     return Ok(Ok(scan));

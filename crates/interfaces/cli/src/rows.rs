@@ -1,6 +1,7 @@
 //! The row commands, built on the Rust client: `skein get`, `put`, `delete`, `scan`, `history` and
 //! `watch`.
 
+mod delete_range;
 mod json;
 
 use crate::args::{CellTableArgs, DeleteArgs, GetArgs, HistoryArgs, PutArgs, RowArgs, ScanArgs, WatchArgs};
@@ -82,7 +83,7 @@ impl OpenTable {
 
 async fn get_latest(row: &RowArgs) -> Result<Exit, CliError> {
     let failed = |why: &dyn std::fmt::Display| CliError::new(Exit::Failed, cannot("read", row)).because(why);
-    let key: String = row.key.as_encoded_bytes().iter().map(|byte| format!("%{byte:02X}")).collect();
+    let key = percent_encoded(&row.key);
     let call =
         Call::new(http::Method::GET, format!("/flock/latest/{}?key={key}", path_segment(&row.of.table)));
     let target: Target = row.of.url.parse().map_err(|error| failed(&error))?;
@@ -108,6 +109,10 @@ async fn get_latest(row: &RowArgs) -> Result<Exit, CliError> {
         print(b"\n")?;
     }
     Ok(Exit::Done)
+}
+
+fn percent_encoded(key: &OsStr) -> String {
+    key.as_encoded_bytes().iter().map(|byte| format!("%{byte:02X}")).collect()
 }
 
 /// Formats a version's author and value on one line.
@@ -252,8 +257,10 @@ fn value_of(args: &PutArgs) -> Result<Value, CliError> {
 
 /// Runs `skein delete`.
 pub async fn delete(args: DeleteArgs) -> Result<Exit, CliError> {
-    let open = OpenTable::of_row("delete", &args.row).await?;
-    let key = args.row.key.as_encoded_bytes();
+    let Some(key) = args.key else { return delete_range::run(args).await };
+    let row = RowArgs { of: args.of, key };
+    let open = OpenTable::of_row("delete", &row).await?;
+    let key = row.key.as_encoded_bytes();
     let written = match args.if_unchanged_since {
         Some(time) => open.client.delete_if(&open.table, key, time).await,
         None => open.client.delete(&open.table, key).await,
@@ -287,7 +294,11 @@ pub async fn scan(args: ScanArgs) -> Result<Exit, CliError> {
         Ok((Some(printed) == args.limit).then_some(Exit::Done))
     };
     if let Some(index) = &args.index {
-        let mut rows = open.client.query(&open.table, index_query(index, &args)).await.map_err(failed)?;
+        let not_text =
+            || CliError::new(Exit::Usage, &open.what).because("with --index, the prefix must be UTF-8");
+        let prefix = args.prefix.as_deref().map(|prefix| prefix.to_str().ok_or_else(not_text)).transpose()?;
+        let mut rows =
+            open.client.query(&open.table, index_query(index, prefix, &args)).await.map_err(failed)?;
         loop {
             if let Some(exit) = emit(rows.next().await)? {
                 return Ok(exit);
@@ -304,10 +315,11 @@ pub async fn scan(args: ScanArgs) -> Result<Exit, CliError> {
     }
 }
 
-fn index_query(index: &str, args: &ScanArgs) -> Query {
+fn index_query(index: &str, prefix: Option<&str>, args: &ScanArgs) -> Query {
     let mut query = args.is.iter().fold(Query::by(index), |query, value| query.parameter("is", value));
     let at = args.at.map(|at| at.0.to_string());
-    for (name, value) in [("from", &args.from), ("to", &args.to), ("until", &at)] {
+    let (from, to) = (args.from.as_deref(), args.to.as_deref());
+    for (name, value) in [("from", from), ("to", to), ("until", at.as_deref()), ("prefix", prefix)] {
         if let Some(value) = value {
             query = query.parameter(name, value);
         }

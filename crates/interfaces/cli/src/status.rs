@@ -1,5 +1,7 @@
 //! `skein status`: shows peers, cohorts, moves and the catalog, as one peer sees them.
 
+mod partitions;
+
 use crate::admin::{connection, parse, request};
 use crate::args::{AdminArgs, StatusArgs};
 use crate::client::{Call, Connection};
@@ -24,6 +26,7 @@ pub async fn run(args: StatusArgs) -> Result<Exit, CliError> {
         output::out(json)
     } else {
         output::verdict(diagnose(&status).well, render(&status).trim_end());
+        partitions::render(&json).into_iter().for_each(output::out);
         crate::geo::summary(&mut admin).await.into_iter().for_each(output::out);
     }
     let working = operating::working_peers(&status);
@@ -162,7 +165,7 @@ pub fn named(status: &CellStatus, index: usize) -> String {
     format!("{} {index}", if status.resharding.is_some() { "slice" } else { "cohort" })
 }
 
-fn row(cells: [&str; 8]) -> [String; 8] {
+fn row<const N: usize>(cells: [&str; N]) -> [String; N] {
     cells.map(str::to_owned)
 }
 

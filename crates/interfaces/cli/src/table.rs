@@ -28,9 +28,10 @@ pub async fn run(args: TableArgs) -> Result<Exit, CliError> {
             let call = Call::new(Method::GET, format!("/admin/tables?count={count}"));
             send(&args, "cannot list the tables", call, |tables: Vec<TableLine>| render(&tables)).await
         }
-        TableVerb::Create { table, id, settings, if_not_exists } => {
+        TableVerb::Create { table, id, partition, settings, if_not_exists } => {
             let mut spec = spec(settings);
             spec.extend(id.map(|id| ("id".to_owned(), Some(id.to_string()))));
+            spec.extend(partition.clone().map(|separator| ("partition".to_owned(), Some(separator))));
             let call = with_wish(Method::PUT, table, &spec).header("if-none-match", "*");
             create(&args, table, call, *if_not_exists).await
         }

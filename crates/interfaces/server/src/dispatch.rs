@@ -431,7 +431,7 @@ async fn row_or_scan(
         strict::check_no_body(body)?;
     }
     if deletes_range {
-        return Box::pin(delete_range::delete_range(view, table, params)).await;
+        return Box::pin(delete_range::delete_range(view, table, params, headers)).await;
     }
     let (at, headers) = (headers.read_clock()?, &*headers);
     if reads && (at.is_some() || key.is_none()) {

@@ -26,11 +26,14 @@ use std::sync::LazyLock;
 pub fn batch(body: &[u8]) {
     assert!(parse_rows(body).ok().is_none_or(|rows| rows.len() <= skein_model::limits::BATCH_OPS_MAX));
     let schema = Schema::default();
-    if let Ok(ops) =
-        parse_batch(&Bytes::copy_from_slice(body), |name| table_or_id(&schema, name), |_| (None, None, None))
-    {
+    if let Ok(ops) = parse_batch(
+        &Bytes::copy_from_slice(body),
+        |name| table_or_id(&schema, name),
+        |table, _| Some(table),
+        |_| (None, None, None),
+    ) {
         assert!((1..=skein_model::limits::BATCH_OPS_MAX).contains(&ops.len()));
-        assert!(ops.iter().all(|op| op.key.len() <= skein_model::limits::KEY_BYTES_MAX));
+        assert!(ops.iter().all(|op| op.check_size().is_ok()));
     }
 }
 

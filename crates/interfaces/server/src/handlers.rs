@@ -6,6 +6,7 @@ pub(crate) mod batch;
 pub(crate) mod batch_read;
 pub(crate) mod delete_range;
 pub(crate) mod patch;
+pub mod ranges;
 pub(crate) mod routes;
 pub mod row;
 pub mod scan;

@@ -3,7 +3,9 @@
 
 use serde::{Deserialize, Serialize};
 use skein_model::TableId;
+use skein_model::system_tables::{FIRST_PARTITIONED, FIRST_PARTITIONED_CHUNKS};
 use std::collections::BTreeMap;
+use std::ops::Range;
 
 /// The lowest ID assigned automatically to a new table. Lower IDs are left for users who choose
 /// their own IDs without a schema.
@@ -38,11 +40,16 @@ impl TableIds {
         }
     }
 
-    /// Marks all IDs from `FIRST` up to the highest ID in `other` as used.
+    /// Marks all assignable IDs up to the highest ID of the same kind in `other` as used.
     pub(crate) fn skip_past(&mut self, other: &TableIds) {
-        let Some((_, last)) = other.0.range(FIRST..RESERVED).next_back() else { return };
+        self.skip_within(other, FIRST..RESERVED);
+        self.skip_within(other, FIRST_PARTITIONED.0..FIRST_PARTITIONED_CHUNKS.0);
+    }
+
+    fn skip_within(&mut self, other: &TableIds, ids: Range<u64>) {
+        let Some((_, last)) = other.0.range(ids.clone()).next_back() else { return };
         // Merge any overlapping or adjacent ranges into the new range.
-        let (mut first, mut last) = (FIRST, *last);
+        let (mut first, mut last) = (ids.start, *last);
         for (from, to) in std::mem::take(&mut self.0) {
             if to.saturating_add(1) < first || last.saturating_add(1) < from {
                 self.0.insert(from, to);
@@ -79,6 +86,12 @@ impl TableIds {
         };
         (id < RESERVED).then_some(TableId(id))
     }
+
+    /// Like [`TableIds::unused_from`], for a partitioned table with this separator.
+    pub fn unused_partitioned_from(&self, separator: u8, from: TableId) -> Option<TableId> {
+        let ids = (0..).map_while(|number| TableId::partitioned(separator, number));
+        ids.skip_while(|id| *id < from).find(|id| !self.has(*id))
+    }
 }
 
 #[cfg(test)]
@@ -101,6 +114,16 @@ mod tests {
         assert_eq!(next(&ids([0x1000, 0x1002]), 0x1001), Some(0x1001));
         assert_eq!(next(&ids([0x1000, u64::MAX]), 0), Some(0x1001), "an ID at the end blocks nothing");
         assert_eq!(next(&ids([]), RESERVED), None);
+    }
+
+    #[test]
+    fn the_id_of_a_partitioned_table_is_not_reused_even_after_a_recovery() {
+        let id = |number| TableId::partitioned(b'/', number).unwrap();
+        let mut used = ids([0x1000, id(0).0]);
+        assert_eq!(used.unused_partitioned_from(b'/', TableId(0)), Some(id(1)));
+        used.skip_past(&ids([id(4).0]));
+        assert_eq!(used.unused_partitioned_from(b'/', TableId(0)), Some(id(5)));
+        assert_eq!(used.unused_from(TableId(0)), Some(TableId(0x1001)));
     }
 
     #[test]

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use futures_util::future::try_join_all;
 use skein_cohort::RequestError;
 use skein_model::index::{Index, IndexKey, split_key};
-use skein_model::{KeyRange, Order, Pick, TableId, TxClock, Value};
+use skein_model::{KeyRange, Order, Pick, Slice, TableId, TxClock, Value};
 use skein_storage::blocking_if_large;
 use skein_storage::rows::ScanRow;
 use std::collections::VecDeque;
@@ -44,6 +44,8 @@ pub struct IndexQuery {
 pub struct IndexScan {
     cell: Cell,
     query: IndexQuery,
+    /// The keys of the rows that the query may return.
+    rows: KeyRange,
     scan: Scan,
     /// The keys of index entries whose table rows have not been read yet.
     unread: VecDeque<Bytes>,
@@ -59,12 +61,28 @@ impl Cell {
         query: IndexQuery,
         deadline: Instant,
     ) -> Result<IndexScan, RequestError> {
+        self.search_index_within(query, KeyRange::ALL, deadline).await
+    }
+
+    /// Like [`Cell::search_index`], for the rows in a key range. Within a partition, the query
+    /// involves one cohort.
+    pub async fn search_index_within(
+        &self,
+        query: IndexQuery,
+        rows: KeyRange,
+        deadline: Instant,
+    ) -> Result<IndexScan, RequestError> {
         let KeyRange { start, end } = query.keys.clone();
         let window = ScanWindow { pick: Pick::Latest, since: TxClock::ZERO, until: query.at };
-        let request =
-            ScanRequest { window, order: query.order, ..ScanRequest::keys(query.index.rows, start, end) };
+        let slice = Slice::of_range(query.table, &rows.start, rows.end.as_deref());
+        let request = ScanRequest {
+            window,
+            slice,
+            order: query.order,
+            ..ScanRequest::keys(query.index.rows, start, end)
+        };
         let scan = self.scan(request, deadline).await?;
-        Ok(IndexScan { cell: self.clone(), query, scan, unread: VecDeque::new(), width: 1 })
+        Ok(IndexScan { cell: self.clone(), query, rows, scan, unread: VecDeque::new(), width: 1 })
     }
 }
 
@@ -77,6 +95,11 @@ impl IndexScan {
     /// The timestamp at which the rows are read.
     pub fn until(&self) -> TxClock {
         self.scan.until()
+    }
+
+    /// The order of the rows.
+    pub fn order(&self) -> Order {
+        self.query.order
     }
 
     /// See [`Scan::meter`].
@@ -101,7 +124,10 @@ impl IndexScan {
                 if rows.is_empty() {
                     break;
                 }
-                self.unread.extend(rows.into_iter().map(|row| row.key));
+                // A malformed entry is reported when its row is read.
+                let is_wanted =
+                    |entry: &Bytes| split_key(entry).is_none_or(|(_, key)| self.rows.contains(&key));
+                self.unread.extend(rows.into_iter().map(|row| row.key).filter(is_wanted));
             }
             let (cell, query, at) = (&self.cell, &self.query, self.until());
             let keys = self.unread.iter().take(wanted.min(self.width));

@@ -14,7 +14,8 @@ use std::ops::Range;
 pub type TableSettings = BTreeMap<String, Option<String>>;
 
 /// The table setting names.
-const FIELDS: [&str; 8] = ["retain", "audit", "expire", "keep", "size", "writes", "backup", "compress"];
+const FIELDS: [&str; 9] =
+    ["retain", "audit", "expire", "keep", "size", "writes", "backup", "compress", "partition"];
 
 /// Returns the index kind and name if `setting` defines an index.
 fn index_of(setting: &str) -> Option<(&str, &str)> {
@@ -67,6 +68,8 @@ impl Schema {
         let setting = |(name, range): &(String, Range<usize>)| {
             let value = self.text[range.clone()].strip_prefix(name)?.trim_end_matches(';').trim();
             let value = value.trim_start_matches(':').split_ascii_whitespace().collect::<Vec<_>>().join(" ");
+            // Only the separator of a partitioned table is in quotes.
+            let value = serde_json::from_str(&value).unwrap_or(value);
             (name != "id").then(|| (name.clone(), value))
         };
         let of_index = |(name, index): (&str, &Index)| {
@@ -161,6 +164,7 @@ fn field_text(field: &str, value: &str) -> Result<String, SchemaError> {
     match index_of(field) {
         Some((kind, name)) if value.strip_prefix('/') == Some(name) => Ok(format!("{kind}: {name};")),
         Some((kind, name)) => Ok(format!("{kind}: {name} {};", serde_json::Value::from(value))),
+        None if field == "partition" => Ok(format!("{field}: {};", serde_json::Value::from(value))),
         None => check_words(value, improper(field)).map(|()| format!("{field}: {value};")),
     }
 }
@@ -215,6 +219,19 @@ mod tests {
             let changed = schema.with_settings("t", &change).unwrap();
             assert_eq!(changed.configs(), schema.configs(), "{}", changed.text());
             assert!(changed.expire(TableId(1)).is_some(), "{}", changed.text());
+        }
+    }
+
+    #[test]
+    fn the_separator_of_a_table_is_that_of_its_id() {
+        for separator in ["/", " ", "#", ";", ":", "\"", "\0"] {
+            let id = TableId::partitioned(separator.as_bytes()[0], 3).unwrap();
+            let set = |value| settings(&[("partition", value)]);
+            let schema = Schema::parse(TEXT).unwrap().with_table("p", id, &set(Some(separator))).unwrap();
+            assert_eq!(schema.settings()["p"]["partition"], separator);
+            for (table, value) in [("p", None), ("p", Some("-")), ("p", Some("//")), ("b", Some(separator))] {
+                assert!(schema.with_settings(table, &set(value)).is_err(), "{table} {value:?}");
+            }
         }
     }
 

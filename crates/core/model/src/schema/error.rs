@@ -33,7 +33,8 @@ pub enum SchemaFault {
     #[error(
         "Unknown field, expected\nid : <long> ;\nor\nretain : <duration> ;\nor\nexpire : <duration> ;\nor\naudit : reads ;\nor\n\
          keep : memory ; size : <bytes> ;\nor\nwrites : no ;\nor\nbackup : no ;\nor\n\
-         index : <name> ;\nor\nunique : <name> ;\nor\ncompress : zstd ;\nbut found"
+         index : <name> ;\nor\nunique : <name> ;\nor\ncompress : zstd ;\nor\n\
+         partition : \"/\" ;\nbut found"
     )]
     Field,
     /// `keep` or `size` is invalid, or only one of them is present.
@@ -43,7 +44,9 @@ pub enum SchemaFault {
     )]
     Memory,
     /// A managed table has a setting that is meant for the rows of clients.
-    #[error("A table with writes : server cannot have expire, keep : memory, backup : no or an index")]
+    #[error(
+        "A table with writes : server cannot have expire, keep : memory, backup : no, partition or an index"
+    )]
     Managed,
     /// The field `writes` or `backup` is neither `yes` nor `no`.
     #[error("Expected yes or no, but found")]
@@ -67,6 +70,16 @@ pub enum SchemaFault {
     /// The compression setting is not recognised.
     #[error("Invalid compress field, expected\ncompress : zstd ;\nbut found")]
     Compress,
+    /// The separator is not one ASCII character in quotes.
+    #[error("Invalid partition field, expected one ASCII character, as in\npartition : \"/\" ;\nbut found")]
+    Partition,
+    /// The separator differs from the one in the table's ID.
+    #[error(
+        "The partition setting is part of a table's ID, so it is fixed when the table is created (to get a \
+         matching ID, use `skein table create --partition` or omit the ID in `skein schema apply`), but they \
+         differ"
+    )]
+    PartitionOfId,
     /// The ID is reserved for the server.
     #[error("IDs of 0xFFFFFFFF00000000 and above are reserved for the server, but found")]
     ReservedId,

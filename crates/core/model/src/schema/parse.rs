@@ -2,7 +2,7 @@
 //!
 //! After an error the parser continues at the next field or clause, so one run finds all errors.
 
-use super::{RESERVED_NAMES, Retain, SchemaError, SchemaFault, TableSchema};
+use super::{RESERVED_NAMES, Retain, SchemaError, SchemaFault, TableSchema, parse_separator};
 use crate::duration::{self, DurationError};
 use crate::index::{INDEXES_MAX, Index};
 use crate::language::{Cursor, Token};
@@ -97,6 +97,7 @@ impl SchemaParser<'_> {
         let mut audit = Field::Absent;
         let mut expire = Field::Absent;
         let mut backup = Field::Absent;
+        let mut partition = Field::Absent;
         let (mut keep, mut size, mut writes) = (Field::Absent, Field::Absent, Field::Absent);
         let (mut compress, mut indexes) = (Field::Absent, Vec::new());
         while self.cursor.at_field(&clause)? {
@@ -126,6 +127,8 @@ impl SchemaParser<'_> {
                 writes = self.field("writes", writes, known);
             } else if self.cursor.is_word("expire") {
                 expire = self.field("expire", expire, Self::expire);
+            } else if self.cursor.is_word("partition") {
+                partition = self.field("partition", partition, Self::partition);
             } else if self.cursor.is_word("compress") {
                 compress = self.field("compress", compress, |it| {
                     it.one_word("compress", |word| either(word, "zstd", "no"))
@@ -140,6 +143,12 @@ impl SchemaParser<'_> {
                 self.cursor.skip_field();
             }
         }
+        if let Field::Given(id) = id
+            && partition != Field::Faulty
+            && partition != id.separator().map_or(Field::Absent, Field::Given)
+        {
+            self.cursor.fault_here(SchemaFault::PartitionOfId);
+        }
         if id == Field::Absent && self.requires_ids {
             self.cursor.fault_here(SchemaFault::Id);
         } else if id == Field::Absent {
@@ -150,7 +159,7 @@ impl SchemaParser<'_> {
         }
         let is_managed = writes == Field::Given("server");
         let loses_rows = size != Field::Absent || expire != Field::Absent || backup == Field::Given(false);
-        if is_managed && (loses_rows || !indexes.is_empty()) {
+        if is_managed && (loses_rows || !indexes.is_empty() || partition != Field::Absent) {
             self.cursor.fault_here(SchemaFault::Managed);
         }
         self.cursor.close_clause();
@@ -206,6 +215,16 @@ impl SchemaParser<'_> {
             return Err((offset, SchemaFault::Index));
         }
         Ok(IndexField { offset, name, pointer, is_unique: false })
+    }
+
+    /// Parses the separator of a partitioned table: `: "/"`.
+    fn partition(&mut self) -> Result<u8, (usize, SchemaFault)> {
+        let is_quoted = self.cursor.take_mark(b':') && self.cursor.token == Token::Quoted;
+        let text = is_quoted.then(|| serde_json::from_str::<String>(self.cursor.word()).ok()).flatten();
+        let separator =
+            text.as_deref().and_then(parse_separator).ok_or((self.cursor.here(), SchemaFault::Partition))?;
+        self.cursor.advance();
+        Ok(separator)
     }
 
     /// Parses a field with `rule`, followed by a semicolon. `before` is the result of any earlier
@@ -323,6 +342,7 @@ pub(super) fn improper(field: &str) -> SchemaFault {
         "id" => SchemaFault::Id,
         "index" | "unique" => SchemaFault::Index,
         "compress" => SchemaFault::Compress,
+        "partition" => SchemaFault::Partition,
         "audit" => SchemaFault::Audit,
         "expire" => SchemaFault::Expire,
         "keep" | "size" => SchemaFault::Memory,

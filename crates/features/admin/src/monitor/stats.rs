@@ -164,12 +164,12 @@ fn slow(view: &View<'_>, request: &SlowRequest) -> Value {
     item
 }
 
-fn table_name(view: &View<'_>, table: TableId) -> String {
+pub(super) fn table_name(view: &View<'_>, table: TableId) -> String {
     view.schema().name_of(table).map_or_else(|| table.to_string(), str::to_owned)
 }
 
 /// Adds a row's key if the user is permitted to see it in a scan.
-fn put_key(view: &View<'_>, item: &mut Value, row: &SeenRow) {
+pub(super) fn put_key(view: &View<'_>, item: &mut Value, row: &SeenRow) {
     let end = [&row.key[..], &[0]].concat();
     let read = Action::Read { table: TableRef::Table(row.table), start: &row.key, end: Some(&end[..]) };
     if view.check(&read).is_err() {

@@ -15,13 +15,21 @@ fn values(view: &View<'_>) -> HttpResult<Values> {
     view.cell().map(Values::new)
 }
 
-/// Starts a query on the named index. Requires permission to read the whole table.
-pub(crate) async fn query_index(view: &View<'_>, name: &str, query: IndexQuery) -> HttpResult<IndexScan> {
-    view.check_range(query.table, b"", None).await?;
+/// Starts a query on the named index. Requires permission to read all of `rows`.
+pub(crate) async fn query_index(
+    view: &View<'_>,
+    name: &str,
+    query: IndexQuery,
+    rows: KeyRange,
+) -> HttpResult<IndexScan> {
+    let table = query.table;
+    view.check_range(table, &rows.start, rows.end.as_deref()).await?;
     view.check_not_undone([query.at])?;
-    view.check_floor(query.table, (b"", None), [query.at])?;
-    values(view)?.query_index(query, view.deadline()).await?.map_err(|state| {
-        let state = state.map_or_else(|| "is about to be built".to_owned(), |state| state.describe(true));
+    view.check_floor(table, (&rows.start, rows.end.as_deref()), [query.at])?;
+    values(view)?.query_index_within(query, rows, view.deadline()).await?.map_err(|state| {
+        let shows_keys = view.check_may_read_all(table).is_ok();
+        let state =
+            state.map_or_else(|| "is about to be built".to_owned(), |state| state.describe(shows_keys));
         Problem::new(Kind::IndexBuilding, format!("The index {name} {state}. Try again later."))
             .retry_after(Duration::from_secs(1))
     })

@@ -4,10 +4,11 @@ use super::permissions;
 use bytes::Bytes;
 use serde_json::value::RawValue;
 use skein_cell::IndexQuery;
+use skein_model::access::{Action, TableRef};
 use skein_model::index::{Index, IndexKey};
-use skein_model::limits::ORDERED_BYTES_MAX;
 use skein_model::{KeyRange, Order, TableId};
 use skein_server::View;
+use skein_server::handlers::ranges::{IndexFilter, index_key};
 use skein_server::handlers::scan::{Rows, Shape, respond};
 use skein_server::http::headers::{RequestHeaders, clip};
 use skein_server::http::params::{
@@ -23,32 +24,27 @@ pub(crate) async fn query(
     query: Option<&str>,
     headers: &RequestHeaders<'_>,
 ) -> HttpResult {
-    let [by, from, to, keys, count, reverse, limit, until, clipped, next] =
-        parameters(query, ["by", "from", "to", "keys", "count", "reverse", "limit", "until", "clip", "next"]);
-    let name = text("by", by.unwrap_or_default())?;
-    let index = index_named(view, table, &name).await?;
-    let equal = pairs(query).filter(|(name, _)| *name == "is").map(|(_, raw)| index_key("is", raw));
-    let mut also = equal.collect::<HttpResult<Vec<_>>>()?;
-    let (from, to) = (
-        from.map(|raw| index_key("from", raw)).transpose()?,
-        to.map(|raw| index_key("to", raw)).transpose()?,
+    let [by, from, to, keys, count, reverse, limit, until, clipped, next, prefix] = parameters(
+        query,
+        ["by", "from", "to", "keys", "count", "reverse", "limit", "until", "clip", "next", "prefix"],
     );
-    if !also.is_empty() && (from.is_some() || to.is_some()) {
-        return Err(Problem::bad_request("The parameter `is` cannot be combined with `from` or `to`."));
-    }
-    if let Some((from, to)) = from.as_ref().map(IndexKey::type_name).zip(to.as_ref().map(IndexKey::type_name))
-        && from != to
-    {
-        return Err(Problem::bad_request(format!(
-            "The bound `from` is a {from}, but `to` is a {to}. They must have the same type. Put quotes \
-             around a string that looks like JSON, as in from=\"2025\"."
-        )));
-    }
-    let mut range = if also.is_empty() {
-        IndexKey::keys_between(from.as_ref(), to.as_ref())
-    } else {
-        also.remove(0).keys()
+    let name = text("by", by.unwrap_or_default())?;
+    let prefix = key_bytes("the parameter prefix", prefix.unwrap_or_default(), Place::Query)?;
+    let rows = KeyRange::of_prefix(&prefix);
+    view.check(&Action::Read {
+        table: TableRef::Table(table),
+        start: &rows.start,
+        end: rows.end.as_deref(),
+    })?;
+    let index = index_named(view, table, &name).await?;
+    let equal = pairs(query).filter(|(name, _)| *name == "is").map(|(_, raw)| parse_index_key("is", raw));
+    let filter = IndexFilter {
+        is: equal.collect::<HttpResult<_>>()?,
+        from: from.map(|raw| parse_index_key("from", raw)).transpose()?,
+        to: to.map(|raw| parse_index_key("to", raw)).transpose()?,
     };
+    let mut range = filter.entries(&prefix)?;
+    let also = filter.is.into_iter().skip(1).collect();
     let order = if flag("reverse", reverse)? { Order::Descending } else { Order::Ascending };
     if let Some(next) = next.map(|next| key_bytes("the parameter next", next, Place::Query)).transpose()? {
         let after: Bytes = [&next[..], &[0]].concat().into();
@@ -65,10 +61,14 @@ pub(crate) async fn query(
         flag("keys", keys)?,
         clip_bytes(clipped)?,
     )?;
-    let more = view.prepare_range(table, KeyRange::ALL, headers).await?;
-    let scan =
-        permissions::query_index(view, &name, IndexQuery { table, index, keys: range, also, order, at })
-            .await?;
+    let more = view.prepare_range(table, rows.clone(), headers).await?;
+    let scan = permissions::query_index(
+        view,
+        &name,
+        IndexQuery { table, index, keys: range, also, order, at },
+        rows.clone(),
+    )
+    .await?;
     let until = scan.until();
     let link = |position: &Bytes, _: &_| {
         let kept = pairs(query).filter(|(name, _)| !matches!(*name, "at" | "until" | "next" | "tableId"));
@@ -77,11 +77,10 @@ pub(crate) async fn query(
         let kept: String = kept.map(again).collect();
         format!("{}?{kept}until={until}&next={}", same_path(path), encode(position))
     };
-    respond(view, Rows::Index(Box::new(scan)), (table, KeyRange::ALL), shape, &link, headers, more).await
+    respond(view, Rows::Index(Box::new(scan)), (table, rows), shape, &link, headers, more).await
 }
 
 async fn index_named(view: &View<'_>, table: TableId, name: &str) -> HttpResult<Index> {
-    view.check_may_read_all(table)?;
     let find = || view.schema().indexes(table).find(|it| it.0 == name).map(|(_, index)| index.clone());
     if find().is_none() {
         view.refresh_catalog(view.deadline()).await?;
@@ -100,23 +99,10 @@ async fn index_named(view: &View<'_>, table: TableId, name: &str) -> HttpResult<
 }
 
 /// Parses a parameter as an index key. Text that is not valid JSON is treated as a string.
-fn index_key(name: &str, raw: &str) -> HttpResult<IndexKey> {
+fn parse_index_key(name: &str, raw: &str) -> HttpResult<IndexKey> {
     let text = text(name, raw)?;
-    let json = serde_json::from_str::<&RawValue>(&text).ok().map(RawValue::get);
-    let size = json
-        .and_then(|json| serde_json::from_str::<String>(json).ok())
-        .map_or(text.len(), |string| string.len());
-    if name != "is" && ORDERED_BYTES_MAX < size {
-        return Err(Problem::bad_request(format!(
-            "An index orders values by their first {ORDERED_BYTES_MAX} bytes, so `{name}` cannot be longer \
-             than that."
-        )));
+    match serde_json::from_str::<&RawValue>(&text) {
+        Ok(json) => index_key(name, json.get()),
+        Err(_) => index_key(name, &serde_json::Value::from(&*text).to_string()),
     }
-    json.map_or_else(|| Some(IndexKey::of_text(&*text)), IndexKey::of).ok_or_else(|| {
-        Problem::bad_request(format!(
-            "Bad value for {name}: {}. Only strings, numbers and booleans are indexed. Put quotes around a \
-             string that looks like JSON.",
-            clip(&text)
-        ))
-    })
 }

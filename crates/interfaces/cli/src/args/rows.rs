@@ -115,10 +115,19 @@ pub struct PutArgs {
 /// Arguments of `skein delete`.
 #[derive(Debug, Args)]
 pub struct DeleteArgs {
-    /// The row.
+    /// The table.
     #[command(flatten)]
-    pub row: RowArgs,
-    /// Delete only if the row has not changed since this timestamp (UTC unless it has an offset)
+    pub of: CellTableArgs,
+    /// The row's key
+    #[arg(required_unless_present = "prefix")]
+    pub key: Option<OsString>,
+    /// Delete all rows whose keys begin with this prefix, at a single timestamp
+    #[arg(long, conflicts_with = "key")]
+    pub prefix: Option<OsString>,
+    /// With --prefix: do not ask for confirmation on a terminal
+    #[arg(long, conflicts_with = "key")]
+    pub yes: bool,
+    /// Delete only if nothing has changed since this timestamp (UTC unless it has an offset)
     #[arg(long, value_name = "TIMESTAMP", value_parser = parse_time)]
     pub if_unchanged_since: Option<TxClock>,
     /// Print JSON
@@ -167,7 +176,7 @@ pub struct ScanArgs {
     #[command(flatten)]
     pub of: CellTableArgs,
     /// Print only rows whose keys begin with this prefix
-    #[arg(long, conflicts_with_all = ["index", "is", "from", "to"])]
+    #[arg(long)]
     pub prefix: Option<OsString>,
     /// Print at most N rows
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]

@@ -8,6 +8,7 @@ use skein_model::TableId;
 pub const TABLE_HELP: &str = "\
 Examples:
   skein table create orders --retain 7d --index status
+  skein table create tickets --partition /
   skein table list
   skein table reclaim orders
 
@@ -45,6 +46,10 @@ pub enum TableVerb {
         /// The table's ID, such as 0x1000 [default: one that was never used]
         #[arg(long, value_name = "ID")]
         id: Option<TableId>,
+        /// Keep rows together whose keys are equal up to this character, such as /. This cannot be
+        /// changed later
+        #[arg(long, value_name = "SEPARATOR")]
+        partition: Option<String>,
         /// The table's settings.
         #[command(flatten)]
         settings: TableSettingArgs,

@@ -1,6 +1,9 @@
 //! `/batch-write`: a multi-row transaction.
 
+mod range;
+
 use crate::handlers::patch;
+use crate::handlers::ranges::arrange;
 use crate::handlers::row::commit;
 use crate::handlers::table_names::{self, table_or_id};
 use crate::http::conditions::{TagScope, expects_of, latest_in};
@@ -13,13 +16,14 @@ use crate::http::rows::RowName;
 use crate::http::strict;
 use crate::http::value::{checked_value, content_type_of};
 use crate::state::admission::WorkKind;
-use crate::state::view::View;
+use crate::state::view::{View, check_not_reserved};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use serde::de::{Deserialize, Deserializer, IgnoredAny, MapAccess, SeqAccess, Visitor};
 use serde_json::value::RawValue;
 use skein_cell::blocking_if_large;
+use skein_model::access::TableRef as AccessedTable;
 use skein_model::limits::{BATCH_BYTES_MAX, BATCH_ETAGS_TOTAL_MAX, BATCH_OPS_MAX};
 use skein_model::memory::write_weight;
 use skein_model::{ContentType, Expect, Patch, RowOp, TableId, Ttl, TtlRule, TxClock, TxId, Value, WriteOp};
@@ -67,6 +71,10 @@ async fn parse_and_commit(
             table_names::learn(view, &unknown).await?;
             parse_with(view, &body, ttl).0?
         }
+        (Err(problem), None) if problem.kind == Kind::IndexNotFound => {
+            view.refresh_catalog(view.deadline()).await?;
+            parse_with(view, &body, ttl).0?
+        }
         (ops, _) => ops?,
     };
     if ttl.is_some() && ops.iter().all(|op| matches!(op.op, WriteOp::Hold | WriteOp::Delete)) {
@@ -93,18 +101,26 @@ fn parse_with(view: &View<'_>, body: &Bytes, ttl: Option<&str>) -> (HttpResult<V
         }
         found
     };
+    let find_index = |table, name: &str| {
+        if !view.user().knows(AccessedTable::Table(table)) {
+            *unknown.borrow_mut() = Some(table.to_string());
+            return None;
+        }
+        schema.indexes(table).find(|(known, _)| *known == name).map(|(_, index)| index.rows)
+    };
     let settings = |table| (ttl, schema.expire(table), Some(view.tag_scope(table)));
-    let ops = blocking_if_large(body.len(), || parse_batch(body, resolve, settings));
+    let ops = blocking_if_large(body.len(), || parse_batch(body, resolve, find_index, settings));
     (ops, unknown.into_inner())
 }
 
 /// Parses the operations of a batch. Values and keys share memory with `body`.
 ///
-/// `resolve` finds a table by name or ID, and `settings` gives the batch's TTL rule, the table's
-/// default TTL, and the scope of its ETags.
+/// `resolve` finds a table by name or ID, `find_index` finds the hidden table of an index, and
+/// `settings` gives the batch's TTL rule, the table's default TTL, and the scope of its ETags.
 pub(crate) fn parse_batch<'t>(
     body: &Bytes,
     resolve: impl Fn(&str) -> Option<TableId>,
+    find_index: impl Fn(TableId, &str) -> Option<TableId>,
     settings: impl Fn(TableId) -> (Option<&'t str>, Option<Ttl>, Option<TagScope>),
 ) -> HttpResult<Vec<RowOp>> {
     let text = std::str::from_utf8(body).map_err(|why| {
@@ -127,7 +143,10 @@ pub(crate) fn parse_batch<'t>(
     let mut ops = Vec::with_capacity(elements.len());
     let mut etags = 0;
     for (number, element) in elements.iter().enumerate() {
-        let op = element.operation(body, number, &resolve, &settings, &mut seen)?;
+        let op = match element.is_range() {
+            true => element.range_operation(number, &resolve, &find_index)?,
+            false => element.operation(body, number, &resolve, &settings, &mut seen)?,
+        };
         for expect in &op.expect {
             if let Expect::VersionIn(times) | Expect::VersionNotIn(times) = expect {
                 etags += times.len();
@@ -144,7 +163,13 @@ pub(crate) fn parse_batch<'t>(
              write nothing.",
         ));
     }
+    arrange(&mut ops)?;
     Ok(ops)
+}
+
+/// The error for the operation at this position.
+fn bad_operation(number: usize, what: &str) -> Box<Problem> {
+    Problem::bad_request(format!("{what} (operation {number} of the batch; nothing was written)"))
 }
 
 /// An operation's table. A table name compares equal to the ID that it resolves to.
@@ -181,6 +206,8 @@ struct Element<'a> {
     or_skip: Option<&'a RawValue>,
     expires_in: Option<&'a RawValue>,
     create: Option<&'a RawValue>,
+    /// The values of [`range::FIELDS`], if the operation has any.
+    range: Option<Box<range::Fields<'a>>>,
     /// A bitmask of the [`FIELDS`] present in the operation.
     given: u32,
     /// The first unknown or duplicate field.
@@ -237,6 +264,17 @@ impl<'a> Element<'a> {
             .map(|it| FIELDS[it])
     }
 
+    /// Rejects an unknown or duplicate field.
+    fn check_names(&self) -> Result<(), String> {
+        let Some(name) = &self.stray else { return Ok(()) };
+        let known = FIELDS.into_iter().chain(range::FIELDS);
+        let problem = match known.clone().any(|field| field == name) {
+            true => strict::repeated("field", name),
+            false => strict::unknown("field", name, known),
+        };
+        Err(problem.detail)
+    }
+
     fn operation<'t>(
         &self,
         body: &Bytes,
@@ -245,33 +283,15 @@ impl<'a> Element<'a> {
         settings: &impl Fn(TableId) -> (Option<&'t str>, Option<Ttl>, Option<TagScope>),
         seen: &mut HashSet<(TableRef<'a>, Bytes)>,
     ) -> HttpResult<RowOp> {
-        let bad = |what: String| {
-            Problem::bad_request(format!("{what} (operation {number} of the batch; nothing was written)"))
-        };
+        let bad = |what: String| bad_operation(number, &what);
         let missing = |name: &str| bad(format!("There is no attribute called '{name}'"));
         let text = |name: &str, raw: &'a RawValue| {
             string(raw).ok_or_else(|| bad(format!("The field '{name}' must be a string")))
         };
-        if let Some(name) = &self.stray {
-            let problem = match FIELDS.contains(&&**name) {
-                true => strict::repeated("field", name),
-                false => strict::unknown("field", name, FIELDS.into_iter()),
-            };
-            return Err(bad(problem.detail));
-        }
+        self.check_names().map_err(bad)?;
         let table = text("table", self.table.ok_or_else(|| missing("table"))?)?;
-        let key = match (self.key, self.key_base64) {
-            (Some(_), Some(_)) => {
-                return Err(bad("Specify either 'key' or 'keyBase64', not both".to_owned()));
-            }
-            (Some(raw), None) => shared(body, text("key", raw)?),
-            (None, Some(raw)) => Bytes::from(
-                STANDARD
-                    .decode(text("keyBase64", raw)?.as_bytes())
-                    .map_err(|why| bad(format!("Bad base64 in 'keyBase64': {why}")))?,
-            ),
-            (None, None) => return Err(missing("key")),
-        };
+        let key = bytes("key", self.key, self.key_base64, |text| shared(body, text));
+        let key = key.map_err(bad)?.ok_or_else(|| missing("key"))?;
         let op = text("op", self.op.ok_or_else(|| missing("op"))?)?;
         let resolved = resolve(&table);
         let named = match resolved {
@@ -288,6 +308,7 @@ impl<'a> Element<'a> {
             return Err(bad(strict::unknown("field", name, valid).detail));
         }
         let table = resolved.ok_or_else(|| bad(format!("Bad table ID: {}", clip(&table))))?;
+        check_not_reserved(table)?;
         let name = RowName { table, key };
         name.check()?;
         let tags = |name, raw: Option<&'a RawValue>| raw.map(|raw| text(name, raw)).transpose();
@@ -381,6 +402,25 @@ impl<'a> Element<'a> {
                 checked_value(content_type_of(&name)?, Bytes::from(bytes))
             }
         }
+    }
+}
+
+/// Parses bytes that are given as text in the field `name`, or in base64 in its sibling.
+fn bytes<'a>(
+    name: &str,
+    text: Option<&'a RawValue>,
+    base64: Option<&RawValue>,
+    from_text: impl FnOnce(Cow<'a, str>) -> Bytes,
+) -> Result<Option<Bytes>, String> {
+    let not_a_string = |suffix| format!("The field '{name}{suffix}' must be a string");
+    match (text, base64) {
+        (Some(_), Some(_)) => Err(format!("Specify either '{name}' or '{name}Base64', not both")),
+        (Some(raw), None) => Ok(Some(from_text(string(raw).ok_or_else(|| not_a_string(""))?))),
+        (None, Some(raw)) => {
+            let decoded = STANDARD.decode(string(raw).ok_or_else(|| not_a_string("Base64"))?.as_bytes());
+            Ok(Some(decoded.map_err(|why| format!("Bad base64 in '{name}Base64': {why}"))?.into()))
+        }
+        (None, None) => Ok(None),
     }
 }
 
@@ -505,6 +545,11 @@ impl<'de: 'a, 'a> Visitor<'de> for ElementVisitor<'a> {
                 Some(position) if element.given & 1 << position == 0 => {
                     element.given |= 1 << position;
                     *element.slot(position) = Some(value);
+                }
+                None if let Some(position) = range::FIELDS.iter().position(|field| *field == name) => {
+                    if element.range.get_or_insert_default()[position].replace(value).is_some() {
+                        element.stray.get_or_insert(name);
+                    }
                 }
                 _ => _ = element.stray.get_or_insert(name),
             }

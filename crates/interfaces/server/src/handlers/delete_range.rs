@@ -1,114 +1,85 @@
-//! Range deletes.
+//! `DELETE` on a range of rows: a transaction with one range operation.
 
-use crate::handlers::row::aborted;
-use crate::http::headers::READ_TX_CLOCK;
-use crate::http::params::RawParams;
-use crate::http::problem::{HttpResult, Kind, Problem};
-use crate::http::reply::{JSON, number_value, whole};
-use crate::state::admission::WorkKind;
+mod in_batches;
+
+use crate::handlers::ranges::range_op;
+use crate::handlers::row::commit;
+use crate::http::body::Body;
+use crate::http::headers::{READ_TX_CLOCK, RequestHeaders, VALUE_TX_CLOCK};
+use crate::http::params::{RawParams, flag};
+use crate::http::problem::{HttpResult, Problem};
+use crate::http::reply::{JSON, number_value};
+use crate::http::rows::RowName;
 use crate::state::view::View;
-use skein_cell::{Scan, ScanRequest, ScanRow, TxOutcome};
+use http::header::{CONTENT_TYPE, HeaderValue};
+use skein_cell::{ScanRequest, ScanWindow};
 use skein_model::access::{Action, TableRef};
-use skein_model::memory::write_weight;
-use skein_model::{Expect, KeyRange, Refusal, RowOp, TableId, TxClock, WriteOp};
-use std::ops::ControlFlow;
-use std::pin::pin;
-use std::time::Duration;
-use tokio::time::Instant;
+use skein_model::{CellVersion, KeyRange, Pick, RangeAction, TableId, TxClock};
 
-/// The number of rows deleted per batch.
-const ROWS_AT_ONCE: usize = 1000;
-/// The approximate size limit for the keys of a batch, in bytes.
-const BYTES_AT_ONCE: usize = 256 << 10;
-/// The time limit for one request. Many clients and proxies time out after 30 seconds.
-const GO_ON_FOR: Duration = Duration::from_secs(10);
+/// The number of rows up to which a response counts them without being asked.
+const COUNTED_ROWS_MAX: usize = 1000;
+/// The approximate size of the keys that are counted at a time, in bytes.
+const COUNTED_BYTES_AT_ONCE: usize = 64 << 10;
 
 /// Deletes the rows in the range specified by the query parameters.
-pub(crate) async fn delete_range(view: &View<'_>, table: TableId, raw: RawParams<'_>) -> HttpResult {
-    let (key, end) = raw.range()?;
-    view.check(&Action::Read { table: TableRef::Table(table), start: &key, end: end.as_deref() })?;
+pub(crate) async fn delete_range(
+    view: &View<'_>,
+    table: TableId,
+    raw: RawParams<'_>,
+    headers: &RequestHeaders<'_>,
+) -> HttpResult {
+    let (start, end) = raw.range()?;
+    view.check(&Action::Read { table: TableRef::Table(table), start: &start, end: end.as_deref() })?;
     if raw.prefix.is_none() && raw.end.is_none() {
         return Err(Problem::bad_request(
             "A range delete needs `prefix` or `end`. To delete all rows at once, use `skein table empty`. \
              Nothing changed.",
         ));
     }
-    let range = KeyRange { start: key, end };
-    view.check_written_here(table, range.clone()).await?;
-    delete_rows(view, table, range).await
-}
-
-/// Deletes the rows that are currently in a range. Rows written concurrently are kept. If time or
-/// capacity runs out, the response reports that more rows may remain.
-async fn delete_rows(view: &View<'_>, table: TableId, range: KeyRange) -> HttpResult {
-    let until = Instant::now() + GO_ON_FOR;
-    let mut scan = view.scan(ScanRequest::keys(table, range.start.clone(), range.end.clone())).await?;
-    view.record_deletion(table, &range, TxClock::ZERO).await?;
-    let memory = view.config().memory;
-    scan.meter().set_permit(memory.try_reserve(0).ok_or_else(Problem::no_memory_for_request)?);
-    let (mut rows, weight) = (0, write_weight(ROWS_AT_ONCE, BYTES_AT_ONCE));
-    let has_more = loop {
-        let batch = {
-            let work = pin!(delete_batch(view, table, &mut scan, until));
-            view.work_queues().run((WorkKind::Write, weight), memory, work).await
-        };
-        match batch {
-            Ok(ControlFlow::Continue(deleted)) => rows += deleted,
-            Ok(ControlFlow::Break(has_more)) => break has_more,
-            Err(problem) if problem.kind == Kind::Overloaded && rows != 0 => break true,
-            Err(problem) => return Err(problem),
-        }
-        if !scan.meter().try_reserve(scan.held_bytes_max()) {
-            break true;
-        }
-    };
-    let mut response = whole(JSON, format!("{{\"rows\":{rows},\"more\":{has_more}}}\n"));
-    response.headers_mut().insert(&READ_TX_CLOCK, number_value(scan.until().0));
+    let keys = KeyRange { start, end };
+    let (id, condition, counts_all) =
+        (headers.transaction_id()?, headers.condition_clock()?, flag("count", raw.count)?);
+    let needs_transaction = id.is_some() || condition.is_some() || headers.copies.is_some();
+    if !needs_transaction && !view.catalog().has(CellVersion::V0_10) {
+        return in_batches::delete_rows(view, table, keys).await;
+    }
+    let op = range_op(table, keys.clone(), RangeAction::Delete)?;
+    let name = [RowName { table: op.table, key: op.key.clone() }];
+    let mut response = commit(view, headers, id, condition, (vec![op], Vec::new()), &name).await?;
+    let time = response.headers().get(&VALUE_TX_CLOCK).and_then(|time| time.to_str().ok()?.parse().ok());
+    let before = time.map_or_default(TxClock::prev);
+    // The deletion has committed, so a failure to count must not fail the request.
+    let rows = count(view, (table, keys), before, counts_all).await.unwrap_or_default();
+    *response.body_mut() = Body::full(format!("{{\"rows\":{},\"more\":false}}\n", serde_json::json!(rows)));
+    let headers = response.headers_mut();
+    headers.insert(CONTENT_TYPE, HeaderValue::from_static(JSON));
+    headers.insert(&READ_TX_CLOCK, number_value(before.0));
     Ok(response)
 }
 
-/// Deletes the next rows of a scan, and continues with their count. Breaks at the end of the scan
-/// or after `until`, with a flag that is set if rows remain.
-async fn delete_batch(
+/// Counts the rows of a range at a timestamp. Unless `counts_all` is set, returns `None` if there
+/// are many.
+async fn count(
     view: &View<'_>,
-    table: TableId,
-    scan: &mut Scan,
-    until: Instant,
-) -> HttpResult<ControlFlow<bool, usize>> {
-    let found = scan.next(ROWS_AT_ONCE, BYTES_AT_ONCE).await?;
-    if found.is_empty() || until <= Instant::now() {
-        return Ok(ControlFlow::Break(!found.is_empty()));
+    (table, keys): (TableId, KeyRange),
+    at: TxClock,
+    counts_all: bool,
+) -> HttpResult<Option<u64>> {
+    let window = ScanWindow { pick: Pick::Latest, since: TxClock::ZERO, until: Some(at) };
+    let mut scan =
+        view.scan(ScanRequest { window, ..ScanRequest::keys(table, keys.start, keys.end) }).await?;
+    let permit = view.config().memory.try_reserve(COUNTED_BYTES_AT_ONCE);
+    scan.meter().set_permit(permit.ok_or_else(Problem::no_memory_for_answer)?);
+    if counts_all {
+        return Ok(Some(scan.count().await?));
     }
-    let delete = |row: ScanRow| RowOp {
-        expect: vec![Expect::VersionIn(vec![row.time])],
-        ..RowOp::new(table, row.key, WriteOp::Delete)
-    };
-    let ops: Vec<RowOp> = found.into_iter().map(delete).collect();
-    delete_unchanged(view, &ops).await.map(ControlFlow::Continue).map_err(|mut problem| {
-        problem
-            .detail
-            .push_str(" Some rows may already have been deleted. Retry the request to delete the rest.");
-        problem
-    })
-}
-
-/// Deletes the rows that are unchanged since the scan, and returns the count. A commit does not
-/// report which operations it skipped, so the transaction is instead split around any changed row.
-async fn delete_unchanged(view: &View<'_>, ops: &[RowOp]) -> HttpResult<usize> {
-    let (mut pending, mut deleted) = (vec![ops], ops.len());
-    while let Some(ops) = pending.pop() {
-        match view.commit_apart(ops).await? {
-            None => {}
-            Some((TxOutcome::Refused(Refusal::Stale { op, .. }), rest)) if (op as usize) < rest.len() => {
-                let (before, after) = (&rest[..op as usize], &rest[op as usize + 1..]);
-                // Split the remaining operations in half, which bounds the work if many rows have
-                // changed.
-                let (near, far) = after.split_at(after.len() / 2);
-                pending.extend([far, near, before]);
-                deleted -= 1;
-            }
-            Some(_) => return Err(aborted()),
+    let mut rows = 0;
+    while rows <= COUNTED_ROWS_MAX && scan.meter().try_reserve(COUNTED_BYTES_AT_ONCE + scan.held_bytes_max())
+    {
+        match scan.next(COUNTED_ROWS_MAX + 1 - rows, COUNTED_BYTES_AT_ONCE).await?.len() {
+            0 => return Ok(Some(rows as u64)),
+            found => rows += found,
         }
     }
-    Ok(deleted)
+    Ok(None)
 }

@@ -115,7 +115,7 @@ pub(crate) mod accepted {
     ];
     pub const QUERIES: &[Parameter] = &[
         BY, IS, FROM, TO_VALUE, KEYS, COUNT, REVERSE, LIMIT, UNTIL, AT, CLIP, NEXT, READ_TXCLOCK, ACCEPT, CELL,
-        AFTER, TABLE_ID,
+        AFTER, TABLE_ID, PREFIX,
     ];
     pub const PUT: &[Parameter] = &[
         SCAN_KEY, TRANSACTION_ID, IDEMPOTENCY_KEY, CONDITION_TXCLOCK, IF_MATCH, IF_NONE_MATCH,
@@ -133,7 +133,8 @@ pub(crate) mod accepted {
         &[SCAN_KEY, UPLOAD, CELL, TRANSACTION_ID, COPIES, UPLOAD_OFFSET, UPLOAD_COMPLETE, UPLOAD_LENGTH];
     /// The parameters for HEAD and DELETE on an upload.
     pub const UPLOAD_STATE: &[Parameter] = UPLOADS.split_at(3).0;
-    pub const DELETE_RANGE: &[Parameter] = &[SCAN_KEY, PREFIX, END, CELL];
+    pub const DELETE_RANGE: &[Parameter] =
+        &[SCAN_KEY, PREFIX, END, COUNT, TRANSACTION_ID, IDEMPOTENCY_KEY, CONDITION_TXCLOCK, CELL, COPIES];
 }
 
 const TOO_FEW_COPIES: (u16, &str) =
@@ -153,10 +154,13 @@ fn routes() -> Vec<Route> {
             )])
             .returns(JSON, "Rows"),
         Route::rows(DATA, &[Delete], &["/{name}"], RowPath::Scan)
-            .summary("Delete a range of rows.")
+            .summary("Delete a range of rows atomically.")
             .parameters(&[TABLE_NAME])
             .parameters(accepted::DELETE_RANGE)
-            .responses(&[(200, "The number of rows deleted. If `more` is true, send the request again.")]),
+            .responses(&[
+                (200, "`rows` is the number of deleted rows, or null above 1,000 without `count`."),
+                TOO_FEW_COPIES,
+            ]),
         Route::new(BOTH, &[Post], &["/batch-write"], Needs::User, |r| {
             Box::pin(batch::batch_write(r.view, r.headers, r.body))
         })

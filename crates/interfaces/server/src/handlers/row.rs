@@ -25,9 +25,10 @@ use skein_cell::{ReadReply, TxOutcome, WorkQueue, blocking_if_large};
 use skein_model::access::{Action, TableRef};
 use skein_model::limits::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
 use skein_model::memory::write_weight;
+use skein_model::system_tables::RANGES;
 use skein_model::{
-    Attachment, ContentType, Expect, Patch, PatchFault, Refusal, RowOp, Transaction, TxClock, TxId, Value,
-    WriteOp,
+    Attachment, ContentType, Expect, Patch, PatchFault, RangeOp, Refusal, RowOp, Transaction, TxClock, TxId,
+    Value, WriteOp,
 };
 use std::pin::pin;
 use std::slice;
@@ -427,7 +428,7 @@ pub(crate) async fn commit(
             let mut response = empty(StatusCode::OK);
             let headers = response.headers_mut();
             headers.reserve(8);
-            if let [_] = rows {
+            if matches!(rows, [row] if row.table != RANGES) {
                 put_version(headers, time, time);
             } else {
                 headers.insert(&VALUE_TX_CLOCK, number_value(time.0));
@@ -477,6 +478,14 @@ pub fn stale(
     condition: Option<TxClock>,
     latest: TxClock,
 ) -> Box<Problem> {
+    if let Some(range) = RangeOp::of(row.table, &row.key) {
+        let detail = format!(
+            "The {} may have changed since the condition timestamp. Nothing was written. Read the rows \
+             again, then retry.",
+            view.describe_range(&range)
+        );
+        return Problem::new(Kind::Stale, detail).header(VALUE_TX_CLOCK.clone(), number_value(latest.0));
+    }
     let detail = format!("The row {} {}", row.display(view), unmet(expect, condition, latest));
     with_latest(Problem::new(Kind::Stale, detail), view.tag_scope(row.table), latest)
 }

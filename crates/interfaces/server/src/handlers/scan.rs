@@ -1,8 +1,9 @@
 //! Range scans: a table's row versions in key order, either streamed or with keyset pagination,
 //! where each page links to the next.
 
+use crate::handlers::ranges::page_end;
 use crate::http::body::{Body, BrokenOff};
-use crate::http::headers::{READ_TX_CLOCK, RequestHeaders};
+use crate::http::headers::{PAGE_END, READ_TX_CLOCK, RequestHeaders};
 use crate::http::json::{Format, push_row};
 use crate::http::params::{RawParams, encode, flag, integer, same_path, text, time};
 use crate::http::problem::{HttpResult, Problem};
@@ -311,7 +312,7 @@ async fn page(mut scan: Rows, mut writer: Writer, limit: i32, link: NextLink<'_>
             Duration::from_secs(1),
         )
     };
-    let mut rows = 0;
+    let (mut rows, mut last_position) = (0, None);
     let next = 'page: loop {
         // Fetch one extra row to detect whether there is a next page.
         let wanted = (limit - rows).saturating_add(1).min(CHUNK_ROWS_MAX);
@@ -320,12 +321,15 @@ async fn page(mut scan: Rows, mut writer: Writer, limit: i32, link: NextLink<'_>
             break None;
         }
         let written = writer.out.len();
-        for (at, row) in chunk.into_iter().enumerate() {
+        let mut positions = positions.into_iter();
+        for row in chunk {
+            let position = positions.next();
             if rows == limit || PAGE_BYTES_MAX <= writer.out.len() {
-                break 'page Some(link(&positions.get(at).cloned().unwrap_or_default(), &row));
+                break 'page Some(link(&position.unwrap_or_default(), &row));
             }
             writer.push(&row);
             rows += 1;
+            last_position = position;
         }
         if !scan.try_reserve(writer.out.len()) {
             return Err(no_memory());
@@ -335,6 +339,10 @@ async fn page(mut scan: Rows, mut writer: Writer, limit: i32, link: NextLink<'_>
         }
     };
     let meter = scan.meter().clone();
+    let end = match &scan {
+        Rows::Index(scan) => last_position.map(|position| page_end(&position, scan.order())),
+        Rows::Table(_) => None,
+    };
     drop(scan);
     writer.finish();
     if !meter.try_reserve(writer.out.len()) {
@@ -343,6 +351,7 @@ async fn page(mut scan: Rows, mut writer: Writer, limit: i32, link: NextLink<'_>
     let mut response = whole(writer.format.media_type(), meter.hold(writer.out.freeze()));
     if let Some(link) = next {
         response.headers_mut().insert(LINK, text_value(&link));
+        response.headers_mut().extend(end.map(|end| (PAGE_END.clone(), text_value(&end))));
     }
     Ok(response)
 }

@@ -18,6 +18,8 @@ pub const TRANSACTION_ID: HeaderName = HeaderName::from_static("transaction-id")
 pub static CATALOG_READ: HeaderName = HeaderName::from_static("catalog-read");
 pub(crate) static X_REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
 pub(crate) static TABLE_ID: HeaderName = HeaderName::from_static("table-id");
+/// Where a page of an index query ends, for a hold on the part that was read.
+pub(crate) static PAGE_END: HeaderName = HeaderName::from_static("page-end");
 pub(crate) static X_ACCEL_BUFFERING: HeaderName = HeaderName::from_static("x-accel-buffering");
 pub(crate) const RETRY_AFTER: HeaderName = header::RETRY_AFTER;
 

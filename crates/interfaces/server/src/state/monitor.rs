@@ -10,13 +10,19 @@ use std::time::{SystemTime, UNIX_EPOCH};
 pub struct Monitor {
     /// The most frequently accessed rows.
     pub hot: hot::HotRows,
+    /// The most frequently accessed partitions, as if each were a row.
+    pub partitions: hot::HotRows,
     /// The latest slow requests.
     pub slow: slow::SlowRequests,
 }
 
 impl Monitor {
     pub(crate) fn new() -> Monitor {
-        Monitor { hot: hot::HotRows::new(), slow: slow::SlowRequests::default() }
+        Monitor {
+            hot: hot::HotRows::new(),
+            partitions: hot::HotRows::new(),
+            slow: slow::SlowRequests::default(),
+        }
     }
 }
 

@@ -8,6 +8,7 @@ pub(crate) mod copies;
 mod history;
 mod monitoring;
 mod names;
+mod ranges;
 mod restores;
 
 use crate::config::{RequestConfig, ServerConfig};
@@ -30,8 +31,8 @@ use skein_cell::{
 use skein_model::access::{Action, Forbidden, Principal, TableRef};
 use skein_model::system_tables::OUTCOMES;
 use skein_model::{
-    BulkDeletion, Expect, HostId, KeyRange, Pick, RowOp, Schema, TableId, Transaction, Ttl, TxClock, TxId,
-    Value, VersionInfo, WriteOp,
+    BulkDeletion, CellVersion, Expect, HostId, KeyRange, Pick, RowOp, Schema, TableId, Transaction, Ttl,
+    TxClock, TxId, Value, VersionInfo, WriteOp,
 };
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -68,8 +69,9 @@ impl<'a> View<'a> {
     /// Rejects an action for which the user lacks permission. Uses the current permissions, because
     /// a request's body may arrive long after its head.
     pub fn check(&self, action: &Action<'_>) -> HttpResult<()> {
-        if let Action::Get(TableRef::Table(table), _) | Action::Read { table: TableRef::Table(table), .. } =
-            action
+        if let Action::Get(TableRef::Table(table), _)
+        | Action::Write(TableRef::Table(table), _)
+        | Action::Read { table: TableRef::Table(table), .. } = action
         {
             check_not_reserved(*table)?;
         }
@@ -266,7 +268,11 @@ impl View<'_> {
     /// Rejects a table that clients must not change.
     pub fn check_writable(&self, table: TableId) -> HttpResult<()> {
         check_not_reserved(table)?;
-        let schema = &self.state.catalog.borrow().schema;
+        let catalog = self.state.catalog.borrow();
+        if table.separator().is_some() && !catalog.has(CellVersion::V0_10) {
+            return Err(RequestError::NotFinalized { feature: "partitioned tables".to_owned() }.into());
+        }
+        let schema = &catalog.schema;
         if !schema.is_read_only(table) {
             return Ok(());
         }
@@ -288,14 +294,22 @@ impl View<'_> {
     /// Commits a transaction atomically. For an in-memory table, also returns the result of a
     /// partial update, because there is no history to read it from.
     ///
-    /// `hidden` contains the operations on the chunks of the large values being written.
+    /// `hidden` contains the operations on the chunks of the large values being written. The
+    /// transaction may hold and delete [ranges](skein_model::ranges).
     pub async fn commit(
         &self,
         mut transaction: Transaction,
-        hidden: Vec<RowOp>,
+        mut hidden: Vec<RowOp>,
     ) -> HttpResult<(TxOutcome, Option<Value>)> {
         let user = self.state.present(self.user)?;
+        let mut has_ranges = false;
         for op in &transaction.ops {
+            if let Some(range) = op.range() {
+                self.check_range_op(op, &range, transaction.condition)?;
+                self.note_range(range.table, (&range.keys.start, range.keys.end.as_deref()), op.op.writes());
+                has_ranges = true;
+                continue;
+            }
             let table = TableRef::Table(op.table);
             let action = match op.op {
                 WriteOp::Hold => Action::Hold(table, &op.key),
@@ -320,7 +334,9 @@ impl View<'_> {
         transaction.id = stored_id(&user, &id)?;
         transaction.author = user.author();
         let mut written = transaction.ops.iter().filter(|op| op.op != WriteOp::Hold);
-        if let Err(refusal) = written.try_for_each(|op| self.check_writable(op.table)) {
+        if let Err(refusal) =
+            written.try_for_each(|op| self.check_writable(op.range().map_or(op.table, |range| range.table)))
+        {
             // Look for a recorded outcome before rejecting the write: this may be a retry of a
             // request that committed while the table was still writable.
             let known = Box::pin(self.state.cell.tx_look(transaction.id.clone(), self.deadline())).await;
@@ -328,6 +344,10 @@ impl View<'_> {
         }
         self.distrust_undone_times(&mut transaction);
         self.restrict_conditions(&mut transaction);
+        let _memory = has_ranges.then(|| self.reserve_for_ranges(&transaction)).transpose()?;
+        if has_ranges {
+            hidden.extend(ranges::deletion_records(&transaction));
+        }
         if !hidden.is_empty() {
             // Apply the condition timestamp to each of the client's operations instead of to the
             // whole transaction, because the hidden chunk rows are newer and would not meet the
@@ -428,6 +448,7 @@ impl View<'_> {
             check_not_reserved(table)?;
         }
         self.audit_read(table, start, Some(end));
+        self.note_range(table, (start, end), false);
         Ok(self.check_not_dropped(table).await?)
     }
 
@@ -597,7 +618,7 @@ fn not_installed(feature: &str) -> Box<Problem> {
     Problem::new(Kind::Internal, format!("This server was started without {feature}. Nothing changed."))
 }
 
-fn check_not_reserved(table: TableId) -> HttpResult<()> {
+pub(crate) fn check_not_reserved(table: TableId) -> HttpResult<()> {
     if table.is_reserved() {
         return Err(Problem::bad_request(format!(
             "The table ID {table} is reserved for the server. Use an ID below 0xFFFFFFFF00000000."

@@ -84,7 +84,7 @@ fn a_query_finds_rows_by_value_by_range_and_by_elements() {
     }
     assert_eq!(shop.get("by=n&is=9.5").json()[0]["value"], json!({"n": 9.5}));
     problem_saying(&shop.get("by=m"), 404, "index-not-found", "it has n, tag");
-    for bad in ["by=n&is=null", "by=n&is=1&to=2", "by=n&prefix=a", "is=1", "by=n&watch", "by=n&from=1&to=b"] {
+    for bad in ["by=n&is=null", "by=n&is=1&to=2", "by=n&end=a", "is=1", "by=n&watch", "by=n&from=1&to=b"] {
         problem(&shop.get(bad), 400, "bad-request");
     }
 }

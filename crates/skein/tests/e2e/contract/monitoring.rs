@@ -137,6 +137,7 @@ fn keys_show_only_to_users_that_may_read_them() {
     let cell = Locked::new();
     let schema = cell.admin(&cell.root, "GET", "/admin/schema", "").text().replace('{', "{ audit: reads;");
     assert_eq!(cell.admin(&cell.root, "PUT", "/admin/schema", &schema).status, 200);
+    assert_eq!(cell.admin(&cell.root, "PUT", "/admin/tables/parted", r#"{"partition":"/"}"#).status, 201);
     let (watcher, clerk) =
         (cell.user("watcher", "observe"), cell.user("clerk", "observe; read orders/\"eu:\""));
     let bearer = crate::support::locked::bearer(&cell.root);
@@ -151,12 +152,19 @@ fn keys_show_only_to_users_that_may_read_them() {
         assert_eq!(connection.reply_to("PUT").unwrap().status, 200);
     }
     let stats = |token: &str| cell.admin(token, "GET", "/admin/stats?of=hot,slow", "").json();
+    let busiest =
+        |token: &str| cell.admin(token, "GET", "/admin/status", "").json()["partitions"]["busiest"][0].take();
     within(|| {
         for zone in ["eu", "us"] {
             cell.data(&cell.root, "GET", &format!("/orders/{zone}:secret"), "");
         }
-        (stats(&cell.root)["hot"].as_array()?.len() == 2).then_some(())
+        cell.data(&cell.root, "GET", "/parted?prefix=acme/7", "");
+        (stats(&cell.root)["hot"].as_array()?.len() == 2 && !busiest(&cell.root).is_null()).then_some(())
     });
+    assert_eq!(
+        (&busiest(&cell.root)["key"], &busiest(&watcher)["keyHidden"]),
+        (&"acme/".into(), &true.into())
+    );
     for (token, visible) in [(&cell.root, 2), (&clerk, 1), (&watcher, 0)] {
         let stats = stats(token);
         for of in ["hot", "slow"] {

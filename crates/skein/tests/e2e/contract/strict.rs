@@ -225,7 +225,7 @@ fn a_range_deletion_counts_only_the_rows_that_it_has_deleted() {
     let filled = written(&table.solo.batch(&[], &json!(rows).to_string()));
     let deletion = std::thread::scope(|scope| {
         let deletion =
-            scope.spawn(|| table.solo.ask("DELETE", &format!("/{}?prefix=", table.name()), &[], ""));
+            scope.spawn(|| table.solo.ask("DELETE", &format!("/{}?prefix=&count", table.name()), &[], ""));
         // These writes never create a row, so the deletion finds exactly the first 3,000.
         for n in (2000..3000).rev().take_while(|_| !deletion.is_finished()) {
             table.ask("PUT", &format!("{n:04}"), &[("If-Match", "*")], "2");

@@ -70,12 +70,10 @@ fn a_range_is_deleted_by_one_request() {
     problem_saying(&delete("?prefix=a&limit=5"), 400, "bad-request", "prefix");
     problem_saying(&delete("?prefx=a"), 400, "bad-request", "prefix");
     let path = format!("/{}?prefix=a", table.name());
-    for header in
-        [("If-Match", "*"), ("If-None-Match", "*"), ("Condition-TxClock", "1"), ("Transaction-ID", "7")]
-    {
+    for header in [("If-Match", "*"), ("If-None-Match", "*")] {
         problem_saying(&table.solo.ask("DELETE", &path, &[header], ""), 400, "bad-request", header.0);
     }
-    assert_eq!(delete("?prefix=a").json(), json!({"rows": 2500, "more": false}));
+    assert_eq!(delete("?prefix=a&count").json(), json!({"rows": 2500, "more": false}));
     assert_eq!(table.scan("").json().as_array().unwrap().len(), 1);
     assert_eq!(delete("?prefix=").json()["rows"], 1);
     assert_eq!(table.scan("count").json()["count"], 0);

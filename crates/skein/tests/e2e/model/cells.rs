@@ -46,7 +46,8 @@ impl Cells {
         let scratch = tempfile::tempdir().unwrap();
         let indexed = "index: tag; unique: email; compress: zstd;";
         let schema = format!(
-            "table docs {{ id: 1; {indexed} }}; table brief {{ id: 2; expire: {BRIEF_SECONDS}s idle; }};
+            "table docs {{ id: 0xFFFFFFFF2000006B; partition: \"k\"; {indexed} }};
+             table brief {{ id: 2; expire: {BRIEF_SECONDS}s idle; }};
              table shared {{ id: 3; {indexed} }}; table cache {{ id: 4; keep: memory; size: 1MiB; }};
              table seen {{ id: 5; }};"
         );
@@ -115,7 +116,7 @@ impl Cells {
         self.requests += 1;
         let (token, id) = (format!("Bearer {}", self.token(user)), self.requests.to_string());
         let mut headers = [headers, &[("Authorization", &token)]].concat();
-        if method != "GET" && !target.starts_with("/batch-read") && !target.contains("&end=") {
+        if method != "GET" && !target.starts_with("/batch-read") {
             headers.push(("Idempotency-Key", &id));
         }
         within(|| {

@@ -4,7 +4,7 @@ use super::cells::{Cells, start_server};
 use super::reference::{
     Body, Expiry, Key, LARGE_BYTES, Model, ON_DISK, Op, Row, Rows, SECOND, Table, Ttl, Write,
 };
-use super::steps::{KEYS, Step};
+use super::steps::{Held, KEYS, Step};
 use crate::support::wire::{Reply, ask};
 use crate::support::{said, within};
 use base64::Engine as _;
@@ -103,7 +103,14 @@ fn compare_table(
         let has_tag = |key: &Key, row: &Row| {
             key.0 == table && matches!(row.body, Body::Json { tag: own, .. } if own == tag)
         };
-        compare_scan(rows, has_tag, &get(&format!("/{name}?by=tag&is={tag}&at={at}")), is_copy)?;
+        // Every key has this prefix, which is the only partition of a partitioned table.
+        let prefix = if at % 4 < 2 { "k" } else { "" };
+        compare_scan(
+            rows,
+            has_tag,
+            &get(&format!("/{name}?by=tag&is={tag}&prefix={prefix}&at={at}")),
+            is_copy,
+        )?;
     }
     let (count, expected) =
         (get(&format!("/{name}?count&at={at}")).json(), rows.keys().filter(|key| key.0 == table).count());
@@ -122,11 +129,12 @@ impl Run {
     pub fn step(&mut self, step: &Step) {
         const ALL: [Table; 4] = [Table::Docs, Table::Brief, Table::Shared, Table::Cache];
         let tables = match step {
-            Step::Write(op, _) => vec![op.key.0],
+            Step::Write(op, _) | Step::Replace(.., op) => vec![op.key.0],
             Step::Batch(ops, _) => ops.iter().map(|op| op.key.0).collect(),
             Step::Get(key) => vec![key.0],
             Step::ReadPast(table, _)
             | Step::DeleteRange(table, ..)
+            | Step::Hold(table, ..)
             | Step::Rewind(table, _)
             | Step::Watch(table) => vec![*table],
             Step::Empty(table)
@@ -138,8 +146,10 @@ impl Run {
         let (table, name) = (tables[0], &self.cells.name(tables[0]));
         let of_tables = |key: &Key| tables.contains(&key.0);
         match step {
-            Step::Write(op, user) => self.write(std::slice::from_ref(op), user, false),
-            Step::Batch(ops, user) => self.write(ops, user, true),
+            Step::Write(op, user) => _ = self.write(std::slice::from_ref(op), user, None),
+            Step::Batch(ops, user) => _ = self.write(ops, user, Some(Vec::new())),
+            Step::Replace(from, to, op) => self.replace(*from..*to, op),
+            Step::Hold(_, held, back) => self.hold(table, *held, *back),
             Step::Get(key) => self.get(*key),
             Step::BatchRead(keys) => self.batch_read(keys),
             Step::ReadPast(_, back) => {
@@ -296,7 +306,8 @@ impl Run {
         }
     }
 
-    fn write(&mut self, ops: &[Op], user: &'static str, is_batch: bool) {
+    /// Sends one write, or a batch that begins with the operations in `batch`.
+    fn write(&mut self, ops: &[Op], user: &'static str, batch: Option<Vec<Value>>) -> bool {
         let began = self.cells.now;
         let ttl = |op: &Op| match op.ttl {
             Ttl::Unset => None,
@@ -326,8 +337,10 @@ impl Run {
             Write::Delete => ("delete", "DELETE", "delete"),
         };
         let (operation, method, _) = names(&ops[0].write);
-        self.cover(if is_batch { "batch" } else { operation }, |key| ops.iter().any(|op| op.key == *key));
-        let reply = if is_batch {
+        self.cover(if batch.is_some() { "batch" } else { operation }, |key| {
+            ops.iter().any(|op| op.key == *key)
+        });
+        let reply = if let Some(first) = batch {
             let element = |op: &Op| {
                 let mut element = json!({"table": self.cells.name(op.key.0), "key": format!("k{}", op.key.1), "op": names(&op.write).2});
                 match content(&op.write) {
@@ -341,7 +354,7 @@ impl Run {
                 ttl(op).into_iter().for_each(|ttl| element["expiresIn"] = json!(ttl));
                 element
             };
-            let body = json!(ops.iter().map(element).collect::<Vec<_>>()).to_string();
+            let body = Value::from_iter(first.into_iter().chain(ops.iter().map(element))).to_string();
             self.cells.send(user, "POST", "/batch-write", &[], body.as_bytes())
         } else {
             let (op, (media_type, body), ttl) = (&ops[0], content(&ops[0].write), ttl(&ops[0]));
@@ -354,7 +367,7 @@ impl Run {
         if reply.status == 200 {
             let after = self.model.after(ops, user, began, reply.number("value-txclock"));
             self.model.rows = after.unwrap_or_else(|status| panic!("expected {status}: {reply:?}"));
-            return;
+            return true;
         }
         // A rejection carries no timestamp, so accept it if the model would reject the write at any
         // point during the request.
@@ -370,6 +383,52 @@ impl Run {
         if ops.iter().any(|op| op.key.0 == Table::Shared && matches!(op.ttl, Ttl::Idle(_))) {
             self.coverage.insert(("replication", "sliding TTL"));
         }
+        false
+    }
+
+    fn range_op(&self, op: &str, table: Table, keys: &std::ops::Range<u8>) -> Value {
+        let [key, end] = [keys.start, keys.end].map(|key| format!("k{key}"));
+        json!({"table": self.cells.name(table), "op": op, "key": key, "end": end})
+    }
+
+    fn replace(&mut self, keys: std::ops::Range<u8>, op: &Op) {
+        let (deletion, before) = (self.range_op("delete", op.key.0, &keys), self.model.rows.clone());
+        self.model.rows.retain(|key, _| key.0 != op.key.0 || !keys.contains(&key.1));
+        if !self.write(std::slice::from_ref(op), "ann", Some(vec![deletion])) {
+            self.model.rows = before;
+        }
+    }
+
+    /// A hold must fail if its rows have changed, and must succeed if nothing has happened.
+    fn hold(&mut self, table: Table, held: Held, back: usize) {
+        let (at, old) = self.past(table, back);
+        let hold = match held {
+            Held::Keys(from, to) => self.range_op("hold", table, &(from..to)),
+            Held::Tag(tag) => {
+                json!({"table": self.cells.name(table), "op": "hold", "prefix": "k", "by": "tag", "is": tag})
+            }
+        };
+        let batch = json!([hold, {"table": "seen", "op": "put", "key": format!("held{}", self.cells.now), "value": 1}]);
+        let since = at.to_string();
+        let reply = self.cells.send(
+            "root",
+            "POST",
+            "/batch-write",
+            &[("Condition-TxClock", &since)],
+            batch.to_string().as_bytes(),
+        );
+        let is_held = |(key, row): &(&Key, &Row)| match held {
+            Held::Keys(from, to) => (from..to).contains(&key.1),
+            Held::Tag(tag) => matches!(row.body, Body::Json { tag: own, .. } if own == tag),
+        };
+        let mut old = old.iter().filter(is_held);
+        if reply.status != 200 {
+            let may_have_expired = old.any(|(_, row)| !row.must_be_live(self.cells.now));
+            return assert!(reply.status == 412 && (0 < back || may_have_expired), "{reply:?}");
+        }
+        let version = |(key, row): (&Key, &Row)| (*key, row.time);
+        let present = self.model.live(table, reply.number("value-txclock")).filter(is_held);
+        assert_eq!(Vec::from_iter(present.map(version)), Vec::from_iter(old.map(version)), "held since {at}");
     }
 
     fn delete_range(&mut self, table: Table, keys: std::ops::Range<u8>) {
@@ -380,12 +439,8 @@ impl Run {
         if table == Table::Cache {
             return assert_eq!(reply.status, 400, "{reply:?}");
         }
-        let live = |at| self.model.live(table, at).filter(|(key, _)| is_in(key)).count() as u64;
-        let (least, most) = (live(self.cells.now), live(reply.number("read-txclock")));
-        assert!(
-            (least..=most).contains(&reply.json()["rows"].as_u64().unwrap()),
-            "{least} to {most}: {reply:?}"
-        );
+        let live = self.model.live(table, reply.number("read-txclock")).filter(|(key, _)| is_in(key));
+        assert_eq!(reply.json()["rows"], live.count(), "{reply:?}");
         self.model.rows.retain(|key, _| !is_in(key));
     }
 

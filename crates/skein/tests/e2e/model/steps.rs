@@ -20,6 +20,10 @@ pub enum Step {
     ReadPast(Table, usize),
     /// Deletes a half-open key range.
     DeleteRange(Table, u8, u8),
+    /// A batch that deletes a half-open key range in the table of a write, and then writes.
+    Replace(u8, u8, Op),
+    /// Holds a half-open key range, or the rows with a tag, as they were this many scans ago.
+    Hold(Table, Held, usize),
     Rewind(Table, usize),
     /// Resumes the table's watch, and compares the rows delivered so far with the model.
     Watch(Table),
@@ -40,6 +44,12 @@ pub enum Step {
     Wait {
         millis: u64,
     },
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Held {
+    Keys(u8, u8),
+    Tag(u8),
 }
 
 struct Dice(Xoshiro256PlusPlus);
@@ -104,7 +114,13 @@ impl Dice {
             520..630 if key != other => {
                 Step::Batch(vec![self.op(key, serial, false), self.op(other, serial, false)], user)
             }
-            520..760 => Step::Get(key),
+            520..690 => Step::Get(key),
+            690..720 => Step::Hold(on_disk, Held::Keys(key.1, key.1 + 1 + other.1 / 2), back / 8),
+            720..740 => Step::Hold(self.pick(&[Table::Docs, Table::Shared]), Held::Tag(key.1 % 2), back / 8),
+            740..760 => match self.op(other, serial, false) {
+                Op { write: Write::Merge(_), .. } => Step::Get(key),
+                op => Step::Replace(key.1, key.1 + 3, op),
+            },
             760..810 => Step::BatchRead(vec![other, self.key(Table::Brief)]),
             810..850 => Step::ReadPast(on_disk, back),
             850..870 => Step::DeleteRange(table, key.1, key.1 + 1 + other.1 / 2),

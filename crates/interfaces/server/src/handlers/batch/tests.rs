@@ -13,6 +13,7 @@ fn parse(text: &str) -> HttpResult<Vec<RowOp>> {
             "veg" => Some(TableId(2)),
             _ => None,
         },
+        |_, name| (name == "colour").then_some(TableId(9)),
         |_| (None, None, None),
     )
 }
@@ -29,7 +30,8 @@ fn values_are_kept_byte_for_byte_and_without_a_copy() {
             {"op":"hold","key":"a","table":"veg"},
             {"op":"delete","key":"","table":"fruit","value":null}]"#,
     );
-    let ops = parse_batch(&body, |t| Some(TableId(t.len() as u64)), |_| (None, None, None)).unwrap();
+    let ops =
+        parse_batch(&body, |t| Some(TableId(t.len() as u64)), |_, _| None, |_| (None, None, None)).unwrap();
     let WriteOp::Update(value) = &ops[0].op else { panic!("{:?}", ops[0]) };
     assert_eq!(&value.bytes[..], br#"{"v" : 1.50, "v":2}"#);
     assert!(body.as_ptr_range().contains(&value.bytes.as_ptr()));

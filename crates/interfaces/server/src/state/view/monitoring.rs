@@ -4,7 +4,8 @@ use super::View;
 use crate::state::metrics::resident_bytes;
 use crate::state::monitor::Monitor;
 use metrics::gauge;
-use skein_model::TableId;
+use skein_model::partition::partition_key;
+use skein_model::{Slice, TableId};
 use std::time::Duration;
 
 impl<'a> View<'a> {
@@ -16,6 +17,22 @@ impl<'a> View<'a> {
     /// Records a row access for hot row detection.
     pub(super) fn note_access(&self, table: TableId, key: &[u8], writes: bool) {
         self.state.monitor.hot.note(table, key, writes, || Some(self.cohort_of(table, key)?.0));
+        self.note_partition(table, key, writes);
+    }
+
+    /// Records an access to a range, if it is within one partition.
+    pub(super) fn note_range(&self, table: TableId, (start, end): (&[u8], Option<&[u8]>), writes: bool) {
+        if Slice::of_range(table, start, end) != Slice::ALL {
+            self.note_partition(table, start, writes);
+        }
+    }
+
+    #[inline]
+    fn note_partition(&self, table: TableId, key: &[u8], writes: bool) {
+        if let Some(separator) = table.separator() {
+            let cohort = || Some(self.cohort_of(table, key)?.0);
+            self.state.monitor.partitions.note(table, partition_key(separator, key), writes, cohort);
+        }
     }
 
     /// The recent latency of durable writes on this peer.

@@ -33,15 +33,17 @@ impl View<'_> {
 
     /// Tightens conditions whose timestamp is from before the table acquired its name. Such a
     /// condition holds only if it exactly matches the row's version, which shows that the client
-    /// read this table. An HTTP date matches any version within its second.
+    /// read this table. An HTTP date matches any version within its second, and a range has no
+    /// version that could match.
     pub(super) fn restrict_conditions(&self, transaction: &mut Transaction) {
         for op in &mut transaction.ops {
             let own = op
                 .expect
                 .iter()
                 .filter_map(|it| if let Expect::NotAfter(time) = it { Some(*time) } else { None });
+            let table = op.range().map_or(op.table, |range| range.table);
             if let Some(time) =
-                own.chain(transaction.condition).min().filter(|it| self.predates_name(op.table, *it))
+                own.chain(transaction.condition).min().filter(|it| self.predates_name(table, *it))
             {
                 let is_date = time.0 % 1_000_000 == 999_999;
                 op.expect.push(Expect::NotBefore(if is_date { TxClock(time.0 - 999_999) } else { time }));

@@ -34,7 +34,6 @@ fn a_write_waits_for_its_copies_and_a_read_for_its_write() {
     }
     let outside = http(&ams, "PUT", "/notes/no", &[("Copies", "2")], "1").body;
     assert!(outside.contains(r#""The row \"no\" of table notes is not in a replication group"#), "{outside}");
-    assert_eq!(http(&ams, "DELETE", "/orders?prefix=a", &[("Copies", "2")], "").status, 400);
 
     world.cut("osl");
     let batch = r#"[{"table":"orders","key":"a","op":"update","value":1},{"table":"carts","key":"a","op":"update","value":1}]"#;

@@ -1,0 +1,53 @@
+//! The largest and the busiest partitions in `skein status`.
+
+use super::row;
+use crate::output::columns;
+use crate::rows::printable;
+use serde::Deserialize;
+
+#[derive(Deserialize)]
+struct StatusBody {
+    partitions: Partitions,
+}
+
+#[derive(Deserialize)]
+struct Partitions {
+    largest: Vec<Partition>,
+    busiest: Vec<Partition>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct Partition {
+    table: String,
+    key: Option<String>,
+    key_base64: Option<String>,
+    cohort: usize,
+    rows: u64,
+    reads: f64,
+    writes: f64,
+}
+
+impl Partition {
+    fn line(&self, figures: impl IntoIterator<Item = String>) -> Vec<String> {
+        let key = match (&self.key, &self.key_base64) {
+            (Some(key), _) => printable(key.as_bytes()),
+            (None, Some(base64)) => format!("(base64) {base64}"),
+            (None, None) => "(hidden)".to_owned(),
+        };
+        [key, self.table.clone(), self.cohort.to_string()].into_iter().chain(figures).collect()
+    }
+}
+
+/// Formats each list that the JSON of a status has.
+pub(super) fn render(json: &str) -> Vec<String> {
+    let Ok(StatusBody { partitions }) = serde_json::from_str(json) else { return Vec::new() };
+    let mut largest = vec![Vec::from(row(["LARGEST PARTITION", "TABLE", "COHORT", "ROWS"]))];
+    largest.extend(partitions.largest.iter().map(|it| it.line([it.rows.to_string()])));
+    let mut busiest = vec![Vec::from(row(["BUSIEST PARTITION", "TABLE", "COHORT", "READS/S", "WRITES/S"]))];
+    busiest.extend(
+        partitions.busiest.iter().map(|it| it.line([it.reads, it.writes].map(|rate| format!("{rate:.1}")))),
+    );
+    let lists = [largest, busiest].into_iter().filter(|lines| 1 < lines.len());
+    lists.map(|lines| format!("\n{}", columns(&lines).trim_end())).collect()
+}

@@ -230,6 +230,25 @@ impl Values {
         }
     }
 
+    /// Like [`Values::recover_chunks`], for a value that is written within the given number of
+    /// seconds, and without an operation that closes its uploads.
+    pub async fn retain_old_chunks(
+        &self,
+        table: TableId,
+        key: &Bytes,
+        value: &Value,
+        seconds: u32,
+    ) -> Result<(), UploadError> {
+        let gives_up = Instant::now() + BUSY_MAX;
+        // Stop garbage collection first, so that the chunks that are then found stay.
+        while let Err(error) = self.keep_chunks(table, key, value, seconds).await {
+            if !matches!(error, UploadError::Overtaken) || gives_up <= Instant::now() {
+                return Err(error);
+            }
+        }
+        self.recover_chunks(&mut vec![RowOp::new(table, key.clone(), WriteOp::Update(value.clone()))]).await
+    }
+
     /// Retains the chunks of a row's current value for the given number of seconds, regardless of
     /// later changes to the row.
     pub async fn keep_chunks(
@@ -424,6 +443,14 @@ impl Download {
         }
         Ok(Some(chunk.bytes.slice(start..end)))
     }
+}
+
+/// The upload to which a row of a chunk table belongs. For the upload's record, also returns the
+/// key of the row with the large value.
+pub fn upload_of_row(key: &[u8], value: Option<&Value>) -> Option<(UploadId, Option<Bytes>)> {
+    let Some(id) = records::upload_of(key) else { return Some((records::upload_of_chunk(key)?, None)) };
+    let record = value.and_then(|value| codec::from_value::<UploadRecord>("upload", value).ok());
+    Some((id, record.map(|record| record.key)))
 }
 
 /// Returns the hidden table and the key range that store an extent's chunks.

@@ -12,8 +12,8 @@ mod large;
 pub use api::{install, restore_chunk};
 pub use handle::Values;
 pub use indexes::state::IndexState;
-pub use large::records::LargeRow;
-pub use large::{Download, FETCHED_AT_ONCE, Upload, UploadError, keys_of_chunks};
+pub use large::records::{LargeRow, record_keys};
+pub use large::{Download, FETCHED_AT_ONCE, Upload, UploadError, keys_of_chunks, upload_of_row};
 
 /// Starts the jobs that build indexes and delete unused chunks.
 pub fn start(cell: &skein_cell::Cell) {

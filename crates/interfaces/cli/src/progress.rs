@@ -1,7 +1,9 @@
 //! Progress bars for long operations. A bar is drawn on standard error, and only if that is a
 //! terminal. Dropping a bar erases it.
 
-use indicatif::{ProgressBar, ProgressFinish, ProgressStyle, WeakProgressBar};
+pub use indicatif::ProgressBar;
+
+use indicatif::{ProgressFinish, ProgressStyle, WeakProgressBar};
 use skein_model::locked;
 use std::sync::Mutex;
 use std::time::Duration;

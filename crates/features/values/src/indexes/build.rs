@@ -114,6 +114,16 @@ impl Values {
         })
     }
 
+    /// The states of a table's indexes, and an operation that requires that they are unchanged.
+    pub async fn hold_indexes(
+        &self,
+        table: TableId,
+    ) -> Result<(BTreeMap<Index, IndexState>, RowOp), RequestError> {
+        let (version, indexes) = self.table_indexes(table, None, step_deadline()).await?;
+        let hold = RowOp::new(INDEX_STATES, TableIndexes::key(table), WriteOp::Hold);
+        Ok((indexes.states, RowOp { expect: vec![Expect::unchanged(version)], ..hold }))
+    }
+
     /// Returns once every index is either ready or waiting for operator action.
     pub async fn build_indexes(&self) -> Result<(), RequestError> {
         while self.advance_indexes().await?.has_work {}

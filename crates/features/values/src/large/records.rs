@@ -82,13 +82,18 @@ impl LargeRow {
 }
 
 /// The key range that holds all upload records.
-pub(crate) fn record_keys() -> KeyRange {
+pub fn record_keys() -> KeyRange {
     KeyRange::of_prefix(&[RECORD])
 }
 
 /// Extracts the upload ID from a record key.
 pub(crate) fn upload_of(record_key: &[u8]) -> Option<UploadId> {
     Some(u128::from_be_bytes(*record_key.strip_prefix(&[RECORD])?.first_chunk()?))
+}
+
+/// Extracts the upload ID from a chunk key.
+pub(crate) fn upload_of_chunk(chunk_key: &[u8]) -> Option<UploadId> {
+    Some(u128::from_be_bytes(*chunk_key.strip_prefix(&[CHUNK])?.first_chunk()?))
 }
 
 /// Records which chunks of an upload exist. It is updated in the same transaction as the chunks.

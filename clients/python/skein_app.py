@@ -21,6 +21,7 @@ from __future__ import annotations
 
 import asyncio
 import base64
+import collections
 import contextlib
 import contextvars
 import functools
@@ -59,16 +60,16 @@ _UNSET: Any = object()
 _PAUSE_SECONDS = 1.0
 # A peer responds to a poll for work within 30 s.
 _TIMEOUT_SECONDS = 90.0
-# The number of calls that a workflow waits for at once.
-_CALLS_MAX = 16
+# The number of calls, and of steps, that a workflow waits for at once.
+_OVERLAP_MAX = 16
+# While a step's function runs, the peer is asked this often whether other operations have ended.
+_POLL_SECONDS = 0.02
 
 _log = logging.getLogger("skein_app")
-_in_step = contextvars.ContextVar("skein_app.in_step", default=False)
-_in_workflow = contextvars.ContextVar("skein_app.in_workflow", default=False)
-# The timers that a task has set, or has inherited: those of the `timeout` blocks around it.
-_deadlines: contextvars.ContextVar[tuple[_Operation, ...]] = contextvars.ContextVar(
-    "skein_app.deadlines", default=()
+_in_step: contextvars.ContextVar[_StepRun | None] = contextvars.ContextVar(
+    "skein_app.in_step", default=None
 )
+_in_workflow = contextvars.ContextVar("skein_app.in_workflow", default=False)
 
 
 class Refused(Exception):
@@ -272,6 +273,12 @@ def _addressed(name: str, data: object, key: Key | None, content_type: str | Non
     return {"name": name, **({} if key is None else _pack_key(key)), **_pack(data, content_type)}
 
 
+def _range(table: str, start: str | None, end: str | None, prefix: str | None) -> _Message:
+    if any(isinstance(it, bytes) for it in (start, end, prefix)):
+        raise TypeError("the bounds of a range must be text")
+    return _present(table=table, to=end, prefix=prefix, **{"from": start})
+
+
 class _HttpResponse(NamedTuple):
     status: int
     headers: http.client.HTTPMessage
@@ -408,7 +415,7 @@ class _Attempt:
         if message.get("stop"):
             self.outcome, self.dropped = {}, True
             raise _Over
-        if name == "fetch" and not message.get("invalid"):
+        if name == "fetch" and not {"invalid", "busy"} & message.keys():
             self.fetch_failed |= not 200 <= message.get("status", 0) <= 299
         if "error" in message and name != "step":
             invalid = message.get("invalid") or name not in ("fetch", "call")
@@ -524,14 +531,37 @@ class Db:
         end: str | None = None,
         limit: int | None = None,
         *,
+        prefix: str | None = None,
         phantoms: str | None = None,
     ) -> list[Row]:
-        """Reads a range of rows. A transaction that writes must pass `phantoms="allowed"`."""
-        if isinstance(start, bytes) or isinstance(end, bytes):
-            raise TypeError("the bounds of a scan must be text")
-        question = _present(table=table, to=end, limit=limit, phantoms=phantoms, **{"from": start})
+        """Reads a range of rows. With `phantoms="allowed"`, an insert into it is no conflict."""
+        question = _range(table, start, end, prefix) | _present(limit=limit, phantoms=phantoms)
         rows = self._attempt.ask("scan", question)["rows"]
         return [Row(_unpack_key(row), _unpack(row)) for row in rows]
+
+    def count(
+        self,
+        table: str,
+        start: str | None = None,
+        end: str | None = None,
+        *,
+        prefix: str | None = None,
+        phantoms: str | None = None,
+    ) -> int:
+        """The number of rows in a range. `phantoms` is as for `scan`."""
+        question = _range(table, start, end, prefix) | _present(phantoms=phantoms)
+        return int(self._attempt.ask("count", question)["count"])
+
+    def delete_range(
+        self,
+        table: str,
+        start: str | None = None,
+        end: str | None = None,
+        *,
+        prefix: str | None = None,
+    ) -> None:
+        """Deletes any number of rows. The range must not be the whole table."""
+        self._attempt.ask("deleteRange", _range(table, start, end, prefix))
 
     def query(
         self,
@@ -547,7 +577,7 @@ class Db:
     ) -> list[Row]:
         """Finds the rows whose indexed field equals `value`, or is in the range [start, end).
 
-        `phantoms` is as for `scan`, but is not needed for a `value` of a unique index.
+        `phantoms` is as for `scan`.
         """
         bounds = {"is": value, "from": start, "to": end}
         bounds = {name: it for name, it in bounds.items() if it is not _UNSET}
@@ -642,14 +672,54 @@ def _recording_misuse(method: _Handler) -> _Handler:
 
 
 @dataclass(eq=False)
+class _Request:
+    """An HTTP request of a step, with the peer's latest response."""
+
+    question: _Message
+    outcome: asyncio.Future[_Message]
+    response: _Message = field(default_factory=dict)
+
+
+class _StepRun:
+    """One execution of a step's function. It continues while the step is paused."""
+
+    def __init__(self, function: Callable[[], Any], context: contextvars.Context) -> None:
+        self.requests: list[_Request] = []
+        self.result: _Message = {}
+        self.error: BaseException | None = None
+        context.run(_in_step.set, self)
+        self.task = context.run(asyncio.create_task, self._run(function))
+
+    async def _run(self, function: Callable[[], Any]) -> None:
+        try:
+            result = function()
+            if inspect.isawaitable(result):
+                result = await result
+            self.result = {} if result is None else _parse(_json(_pack(result)))
+        except BaseException as error:
+            self.error = error
+
+    def unanswered(self) -> list[_Request]:
+        return [it for it in self.requests if not it.outcome.done()]
+
+    def is_running(self) -> bool:
+        """Whether the function waits for something other than the peer."""
+        return not (self.task.done() or self.unanswered())
+
+
+@dataclass(eq=False)
 class _Operation:
     """A step, sleep, call or finish that a workflow awaits, or a timer of its event loop."""
 
     kind: str
     question: Any
     outcome: asyncio.Future[Any] | asyncio.TimerHandle
-    # Runs the function of a step, at most until a deadline.
-    run: Callable[[int | None], Awaitable[_Message]] | None = None
+    # The function of a step, and the number of earlier steps with its name.
+    function: Callable[[], Any] | None = None
+    instance: int | None = None
+    is_transaction: bool = False
+    context: contextvars.Context = field(default_factory=contextvars.copy_context)
+    run: _StepRun | None = None
     options: _Message = field(default_factory=dict)
     # What a timer does when it fires, and after how many seconds.
     callback: Callable[[], object] | None = None
@@ -658,11 +728,13 @@ class _Operation:
     due: int | None = None
     # The peer's number for a call or step that has started.
     position: int | None = None
-    deadlines: tuple[_Operation, ...] = field(default_factory=lambda: _deadlines.get())
     has_ended: bool = False
 
     def is_wanted(self) -> bool:
         return not (self.has_ended or self.outcome.cancelled())
+
+    def is_running(self) -> bool:
+        return self.is_wanted() and self.run is not None and self.run.is_running()
 
 
 class _Task(asyncio.Task[Any]):
@@ -759,9 +831,7 @@ class _WorkflowLoop(asyncio.SelectorEventLoop):
             context = context or contextvars.copy_context()
             fire = functools.partial(self.call_soon, callback, *arguments, context=context)
             delay = f"{math.ceil(round(when * 1000, 6))}ms"
-            timer = _Operation("sleep", delay, handle, callback=fire, seconds=when, deadlines=())
-            self.add(timer)
-            _deadlines.set((*filter(_Operation.is_wanted, _deadlines.get()), timer))
+            self.add(_Operation("sleep", delay, handle, callback=fire, seconds=when))
         return handle
 
     def create_task(self, coro: Any, **options: Any) -> Any:
@@ -820,6 +890,8 @@ class _Scheduler:
         self._loop = loop
         self._clock = 0
         self._is_concurrent = False
+        # The steps that cannot proceed until something else has happened.
+        self._busy: set[_Operation] = set()
 
     async def run(self, workflow: Callable[[], Awaitable[Any]]) -> None:
         loop, context = self._loop, contextvars.copy_context()
@@ -899,20 +971,40 @@ class _Scheduler:
                 await self._end(timer, {})
             return
         calls = {it.position: it for it in wanted if it.kind == "call" and it.position is not None}
-        ready = (it for it in wanted if it.due is None and it.position not in calls)
-        chosen = next((it for it in ready if it.kind != "call" or len(calls) < _CALLS_MAX), None)
+        steps = [it for it in wanted if it.kind == "step" and it.due is None][:_OVERLAP_MAX]
+        is_any_running = any(it.is_running() for it in steps)
+
+        def can_proceed(it: _Operation) -> bool:
+            if it.kind == "step":
+                must_wait = it.is_running() or (is_any_running and it.run and it.run.error)
+                return it in steps and it not in self._busy and not must_wait
+            if it.kind == "call":
+                return it.position is None and len(calls) < _OVERLAP_MAX
+            return it.kind == "finish"
+
+        chosen = next(filter(can_proceed, wanted), None)
         wait = _present(until=timer and timer.due, calls=list(calls) or None)
         if chosen and chosen.kind == "finish":
             return await self._run(chosen)
         if chosen:
-            limits = [it.due for it in chosen.deadlines if it.is_wanted() and it.due]
-            deadline = min(limits, default=None) if chosen.kind == "step" else None
-            wait |= _present(resume=chosen.position, deadline=deadline)
-            response = self._attempt.ask(chosen.kind, chosen.question, **chosen.options, wait=wait)
-        elif wait:
-            response = self._attempt.ask("wait", wait)
+            response = self._ask(chosen, wait=wait | _present(resume=chosen.position))
+        elif is_any_running:
+            response = await self._await_steps(wait)
+        elif wait or self._busy:
+            response = self._attempt.ask("wait", wait | _present(busy=bool(self._busy) or None))
         else:
             return
+        if chosen and "busy" in response:
+            self._busy.add(chosen)
+        elif chosen and chosen.function and not response:
+            await self._run_step(chosen, is_alone=False)
+        else:
+            await self._receive(response, chosen, calls)
+
+    async def _receive(
+        self, response: _Message, chosen: _Operation | None, calls: dict[int, _Operation]
+    ) -> None:
+        self._busy.clear()
         if "now" in response:
             self._clock = response["now"]
         elif "call" in response:
@@ -923,35 +1015,103 @@ class _Scheduler:
         elif chosen and "resume" in response:
             chosen.position, chosen.due = response["resume"], response["at"]
         elif chosen:
-            await self._end(chosen, response, wait.get("deadline"))
+            await self._end(chosen, response)
+
+    async def _await_steps(self, wait: _Message) -> _Message:
+        """Waits in this process, because waiting in the peer would end the running functions."""
+        seconds = None
+        if self._busy or "calls" in wait:
+            seconds = _POLL_SECONDS
+        elif "until" in wait:
+            # The peer's clock may differ from this one.
+            seconds = min(max(wait["until"] / 1e6 - time.time(), _POLL_SECONDS), _PAUSE_SECONDS)
+        self._loop.changed.clear()
+        with contextlib.suppress(asyncio.TimeoutError):
+            await asyncio.wait_for(self._loop.changed.wait(), seconds)
+            return {}
+        return self._attempt.ask("wait", wait | {"poll": True}) if wait else {}
+
+    def _ask(self, it: _Operation, **options: object) -> _Message:
+        instance = it.instance if self._is_concurrent else None
+        return self._attempt.ask(it.kind, it.question, instance=instance, **it.options, **options)
 
     async def _run(self, operation: _Operation) -> None:
         """Runs an operation to its end, without any other in between."""
         try:
             for reply in operation.options.pop("replies", ()):
                 self._attempt.add("replies", reply)
-            response = self._attempt.ask(operation.kind, operation.question, **operation.options)
+            response = self._ask(operation)
         except Error as error:
             response = {"raised": error}
-        await self._end(operation, response)
+        if operation.function and not response:
+            await self._run_step(operation, is_alone=True)
+        else:
+            await self._end(operation, response)
 
-    async def _end(self, it: _Operation, response: _Message, deadline: int | None = None) -> None:
+    async def _run_step(self, step: _Operation, *, is_alone: bool) -> None:
+        """Continues a step that the peer has opened, until it ends or has to pause."""
+        run = step.run
+        if not run or step.is_transaction:
+            run = self._start(step)
+        self._attempt.fetch_failed, sent = False, 0
+        while True:
+            await self._loop.idle()
+            self._attempt.check()
+            unanswered = run.unanswered()
+            # The peer counts the requests from the start of the step, also after a pause.
+            for request in run.requests[sent:]:
+                self._send(request, overlaps=self._is_concurrent or len(unanswered) > 1)
+            sent = len(run.requests)
+            if run.error or (run.task.done() and not unanswered):
+                break
+            if unanswered and "busy" not in unanswered[0].response:
+                unanswered[0].outcome.set_result(unanswered[0].response)
+            elif unanswered or not is_alone:
+                self._busy.update([step] if unanswered else [])
+                self._attempt.ask("pause", True)
+                return
+            else:
+                self._loop.changed.clear()
+                await self._loop.changed.wait()
+        if not run.error:
+            self._attempt.ask("done", run.result)
+            self._attempt.fetch_failed = False
+            await self._end(step, run.result)
+        elif not is_alone and any(it.is_running() for it in self._loop.pending):
+            # Reporting the error would end the attempt, and with it the other functions.
+            self._busy.add(step)
+            self._attempt.ask("pause", True)
+        else:
+            raise run.error
+
+    def _start(self, step: _Operation) -> _StepRun:
+        assert step.function and isinstance(step.outcome, asyncio.Future)
+        step.run = run = _StepRun(step.function, step.context.copy())
+        run.task.add_done_callback(lambda _: self._loop.changed.set())
+        step.outcome.add_done_callback(lambda _: run.task.cancel())
+        return run
+
+    def _send(self, request: _Request, *, overlaps: bool) -> None:
+        try:
+            request.response = self._attempt.ask("fetch", request.question, overlap=overlaps or None)
+        except Error as error:
+            request.response = {"raised": error}
+
+    async def _end(self, it: _Operation, response: _Message) -> None:
         it.has_ended = True
+        self._busy.clear()
         if isinstance(it.outcome, asyncio.TimerHandle):
             assert it.callback
             it.callback()
-            return
-        if it.run and not {"done", "error", "raised"} & response.keys():
-            response = await it.run(deadline)
-        if not it.outcome.cancelled():
+        elif not it.outcome.cancelled():
             it.outcome.set_result(response)
 
 
 class Flow:
     """A workflow. Each attempt must await the same operations in the same order.
 
-    Operations may overlap, through asyncio's tasks, `gather`, `wait`, `timeout` and the like, but
-    the functions of steps take turns. `time`, `key` and `caller` are as in `Db`.
+    Operations may overlap, through asyncio's tasks, `gather`, `wait`, `timeout` and the like.
+    `time`, `key` and `caller` are as in `Db`.
     """
 
     def __init__(self, attempt: _Attempt, loop: _WorkflowLoop) -> None:
@@ -959,6 +1119,7 @@ class Flow:
         self._attempt = attempt
         self._loop = loop
         self._steps = 0
+        self._instances: collections.Counter[str] = collections.Counter()
 
     @classmethod
     def _run(cls, attempt: _Attempt, handler: Callable[..., Any], data: object) -> None:
@@ -977,30 +1138,14 @@ class Flow:
             raise _Misuse("within a step, only flow.fetch, flow.secret and flow.log are allowed")
         self._attempt.check()
         outcome: asyncio.Future[_Message] = self._loop.create_future()
+        if kind == "step":
+            details["instance"] = self._instances[str(question)]
+            self._instances[str(question)] += 1
         # The handler may modify the data before the operation's turn.
         self._loop.add(_Operation(kind, _parse(_json(question)), outcome, **details))
         if "raised" in (response := await outcome):
             raise response["raised"]
         return response
-
-    async def _attempt_step(self, function: Callable[[], Any], deadline: int | None) -> _Message:
-        """Runs a step's function once, and commits its result. A failure ends the attempt."""
-        try:
-            result = function()
-            if inspect.isawaitable(result):
-                task = asyncio.ensure_future(result)
-                left = None if deadline is None else deadline / 1e6 - time.time()
-                if not (await asyncio.wait([task], timeout=left))[0]:
-                    raise TimeoutError("a timeout around the step has interrupted it")
-                result = task.result()
-            stored: _Message = {} if result is None else _parse(_json(_pack(result)))
-            self._attempt.ask("done", stored)
-            return stored
-        except BaseException as error:
-            self._attempt.fail(error)
-            raise _Over from None
-        finally:
-            self._attempt.fetch_failed = False
 
     @_recording_misuse
     async def step(
@@ -1018,15 +1163,24 @@ class Flow:
         The `delay` between attempts (default "100ms") quadruples up to `max_delay` ("5m"). Raises
         `StepFailed` after `attempts` failures (8), or `Refused` as soon as `function` raises it.
         """
-        retry = _present(attempts=attempts, delay=delay, maxDelay=max_delay)
-        context = contextvars.copy_context()
-        context.run(_in_step.set, True)
+        return await self._step(name, function, False, attempts, delay, max_delay)
 
-        def run(deadline: int | None) -> Awaitable[_Message]:
-            return context.run(asyncio.create_task, self._attempt_step(function, deadline))
-
+    async def _step(
+        self,
+        name: str,
+        function: Callable[[], Any],
+        is_transaction: bool,
+        attempts: int | None = None,
+        delay: str | None = None,
+        max_delay: str | None = None,
+    ) -> Any:
+        if not callable(function):
+            raise TypeError("a step requires a function")
+        options = {"retry": _present(attempts=attempts, delay=delay, maxDelay=max_delay) or None}
         self._steps += 1
-        response = await self._operation("step", name, run=run, options={"retry": retry or None})
+        response = await self._operation(
+            "step", name, function=function, is_transaction=is_transaction, options=options
+        )
         if "error" in response:
             detail, status = response["error"], response.get("status")
             if status:
@@ -1045,7 +1199,9 @@ class Flow:
         """
         name = name or f"transaction {_fingerprint(function)}"
         number = self._steps + 1
-        return await self.step(name, lambda: Db(self._attempt, number)._run(function), **retry)
+        return await self._step(
+            name, lambda: Db(self._attempt, number)._run(function), True, **retry
+        )
 
     @_recording_misuse
     def secret(self, name: str) -> str:
@@ -1062,7 +1218,7 @@ class Flow:
         body: object = None,
     ) -> Response:
         """Sends an HTTP request via the peer, within a step. Defaults to POST if given a body."""
-        if not _in_step.get():
+        if not (run := _in_step.get()):
             raise _Misuse("flow.fetch works only within flow.step")
         method = method or ("GET" if body is None else "POST")
         question = _present(url=url, method=method, headers=dict(headers) if headers else None)
@@ -1070,7 +1226,11 @@ class Flow:
             named = {name.lower(): value for name, value in (headers or {}).items()}
             plain = "text/plain; charset=utf-8" if isinstance(body, str) else None
             question |= _pack(body, named.get("content-type", plain))
-        response = self._attempt.ask("fetch", question)
+        request = _Request(_parse(_json(question)), self._loop.create_future())
+        run.requests.append(request)
+        self._loop.changed.set()
+        if "raised" in (response := await request.outcome):
+            raise response["raised"]
         content = response["text"] if "text" in response else _unpack(response)
         return Response(response["status"], response.get("headers", {}), content)
 

@@ -12,6 +12,7 @@ mod draft;
 mod events;
 mod expiry;
 mod failures;
+mod fetches;
 mod idempotency;
 mod inspection;
 mod key_tables;

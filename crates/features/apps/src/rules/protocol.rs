@@ -151,9 +151,12 @@ pub(crate) struct Report {
     query: Option<Box<QueryRequest>>,
     secret: Option<String>,
     step: Option<String>,
+    instance: Option<usize>,
     retry: Option<RetryOptions>,
     done: Option<Box<Item>>,
     fetch: Option<Box<Item>>,
+    overlap: bool,
+    pause: bool,
     sleep: Option<String>,
     call: Option<Box<Item>>,
     finish: bool,
@@ -235,12 +238,24 @@ pub(crate) enum Request {
     End(Result<Option<Value>, AppError>),
 }
 
+/// A request to run or to skip a step.
+#[derive(Debug)]
+pub(crate) struct StepRequest {
+    pub(crate) name: String,
+    /// The number of earlier steps with this name, if the workflow's operations have overlapped.
+    pub(crate) instance: Option<usize>,
+    pub(crate) retry: RetryOptions,
+}
+
 /// A request that only a workflow may make.
 #[derive(Debug)]
 pub(crate) enum FlowQuestion {
-    Step(String, RetryOptions, Option<Box<Wait>>),
+    Step(StepRequest, Option<Box<Wait>>),
     Done(Box<Item>),
-    Fetch(Box<Item>),
+    /// A request, and whether the step continues while it has no response.
+    Fetch(Box<Item>, bool),
+    /// Leaves the running step, which is requested again later.
+    Pause,
     Sleep(String),
     Call(Box<Item>, Option<Box<Wait>>),
     Finish,
@@ -270,8 +285,10 @@ pub(crate) struct Wait {
     /// The calls that have started.
     #[serde(deserialize_with = "bounded")]
     pub(crate) calls: Vec<usize>,
-    /// When the step's HTTP requests are abandoned.
-    pub(crate) deadline: Option<u64>,
+    /// Whether a step waits for the response to an HTTP request.
+    pub(crate) busy: bool,
+    /// Whether the worker is running a step, and therefore must not be released.
+    pub(crate) poll: bool,
     /// The step's first failed attempt.
     pub(crate) resume: Option<usize>,
 }
@@ -323,6 +340,9 @@ impl Report {
                 _ if report.retry.is_some() && report.step.is_none() => {
                     Err("`retry` requires `step`".to_owned())
                 }
+                _ if report.step.is_some() && report.wait.is_some() && report.instance.is_none() => {
+                    Err("a `step` with `wait` requires `instance`".to_owned())
+                }
                 _ => Ok(report),
             }
         });
@@ -337,7 +357,7 @@ impl Report {
             .into_iter()
             .chain([self.timers.is_some(), only_waits])
             .chain(texts)
-            .chain([self.scan.is_some(), self.query.is_some(), self.finish])
+            .chain([self.scan.is_some(), self.query.is_some(), self.finish, self.pause])
             .filter(|it| *it)
             .count()
     }
@@ -354,10 +374,12 @@ impl Report {
 
     /// Takes the request or the result out of the report.
     pub(crate) fn request(&mut self) -> Request {
-        let retry = self.retry.take().unwrap_or_default();
-        let flow = (self.step.take().map(|name| FlowQuestion::Step(name, retry, self.wait.take())))
+        let (retry, instance) = (self.retry.take().unwrap_or_default(), self.instance);
+        let step = self.step.take().map(|name| StepRequest { name, instance, retry });
+        let flow = (step.map(|step| FlowQuestion::Step(step, self.wait.take())))
             .or(self.done.take().map(FlowQuestion::Done))
-            .or(self.fetch.take().map(FlowQuestion::Fetch))
+            .or(self.fetch.take().map(|item| FlowQuestion::Fetch(item, self.overlap)))
+            .or(self.pause.then_some(FlowQuestion::Pause))
             .or(self.sleep.take().map(FlowQuestion::Sleep))
             .or(self.call.take().map(|item| FlowQuestion::Call(item, self.wait.take())))
             .or(self.timers.take().map(FlowQuestion::Timers))

@@ -285,9 +285,9 @@ impl Event {
         RowOp::new(APP_EVENTS, key.in_table(APP_EVENTS), WriteOp::Update(self.value()))
     }
 
-    /// The provenance of the transaction that handles the event, or of a workflow's step. `began`
-    /// is the length of the history at the step's first attempt.
-    pub(crate) fn transaction(&self, handler: (&str, &str), step: &str, began: usize) -> Provenance {
+    /// The provenance of the transaction that handles the event, or of a workflow's step. `step` is
+    /// the step's name, with the number of earlier steps of that name.
+    pub(crate) fn transaction(&self, handler: (&str, &str), step: (&str, usize)) -> Provenance {
         let own = self.provenance.unwrap_or_else(|| {
             let (seed, is_tick) = (self.seed(), matches!(self.input, Input::Tick(_)));
             let id = if is_tick {
@@ -297,10 +297,11 @@ impl Event {
             };
             Provenance { id, seed, began: self.first.due, is_in_every_cell: is_tick, ancestry: None }
         });
-        of_transaction(own, handler, (step, self.steps_named(step, began)))
+        of_transaction(own, handler, step)
     }
 
-    fn steps_named(&self, name: &str, before: usize) -> usize {
+    /// The number of entries with this name before a position in the history.
+    pub(crate) fn steps_named(&self, name: &str, before: usize) -> usize {
         self.flow.steps.iter().take(before).filter(|it| it.name == name).count()
     }
 
@@ -357,16 +358,13 @@ impl Event {
     ///
     /// `endpoints` has the [`endpoint`] of each request in this attempt, ending with this request.
     /// Requests are numbered per endpoint, because a retry may skip some of them.
-    /// `began` is the length of the history at the step's first attempt.
     pub(crate) fn idempotency_key(
         &self,
         handler: (&str, &str),
-        step: &str,
-        began: usize,
+        (step, earlier): (&str, usize),
         endpoints: &[u128],
     ) -> String {
         let event = self.provenance.map_or_else(|| self.seed(), |it| of_transaction(it, handler, ("", 0)).id);
-        let earlier = self.steps_named(step, began);
         let endpoint = endpoints.last().copied().unwrap_or_default();
         let request = endpoints.iter().filter(|it| **it == endpoint).count();
         let id = number_of(&[&event.to_le_bytes(), step.as_bytes(), &endpoint.to_le_bytes()]);
@@ -622,8 +620,7 @@ mod tests {
         let key = |urls: &[&str]| {
             event.idempotency_key(
                 ("", ""),
-                "pay",
-                0,
+                ("pay", 0),
                 &Vec::from_iter(urls.iter().map(|url| endpoint("POST", url))),
             )
         };
@@ -639,7 +636,7 @@ mod tests {
             let (time, response, has_failed) = Default::default();
             let blank = Step { name: String::new(), time, response, has_failed };
             event.flow.steps.extend(finished.iter().map(|it| Step { name: it.to_string(), ..blank.clone() }));
-            event.idempotency_key(("", ""), step, finished.len(), &[1])
+            event.idempotency_key(("", ""), (step, event.steps_named(step, finished.len())), &[1])
         };
         assert_eq!(key(&[], "pay"), key(&["now"], "pay"));
         assert_ne!(key(&[], "pay"), key(&[], "now"));

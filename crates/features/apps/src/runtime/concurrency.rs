@@ -5,10 +5,11 @@
 //! Timers, started calls and failed attempts are ordinary entries in the history, whose responses
 //! hold their state.
 
-use super::Apps;
 use super::attempt::{Attempt, Stop, failed};
 use super::events::{EventOutcome, Owner, StoredEvent};
-use super::workflow::{LOOK, Next, OpenStep, record_ending};
+use super::fetches::Fetches;
+use super::workflow::{LOOK, NOTHING, Next, OpenStep, record_ending};
+use super::{Apps, step_deadline};
 use crate::rules::error::AppError;
 use crate::rules::protocol::{Object, Wait, clipped_to, parse_delay};
 use crate::rules::queue::Handled;
@@ -17,9 +18,10 @@ use bytes::Bytes;
 use futures_util::{TryStreamExt as _, stream::FuturesUnordered};
 use serde::Deserialize;
 use skein_catalog::CatalogState;
+use skein_model::system_tables::APP_EVENTS;
 use skein_model::{CellVersion, TxClock};
 use std::time::Duration;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep_until};
 
 // The names of entries in the history.
 pub(super) const TIMERS_STARTED: &str = "the start of concurrent operations";
@@ -34,10 +36,8 @@ const CALLS_MAX: usize = 1000;
 pub(super) struct Overlap {
     /// The number of attempts that the history records.
     pub(super) failed_attempts: u8,
-    /// When a timer that races against the step is due.
-    pub(super) deadline: Option<TxClock>,
-    /// Whether an HTTP request was abandoned at the deadline.
-    pub(super) is_overdue: bool,
+    /// When the workflow's first timer is due.
+    pub(super) until: Option<TxClock>,
 }
 
 impl Overlap {
@@ -50,14 +50,17 @@ impl Overlap {
             return Err(failed("`resume` does not name a step that waits for a retry"));
         }
         let failed_attempts = u8::try_from(attempts.unwrap_or(0)).unwrap_or(u8::MAX);
-        Ok(Overlap { failed_attempts, deadline: wait.deadline.map(TxClock), is_overdue: false })
+        Ok(Overlap { failed_attempts, until: wait.until.map(TxClock) })
     }
 }
 
-/// The name of a step's entry. Only its first entry has the plain name, because idempotency keys
-/// count the entries with that name.
-pub(super) fn entry_name(step: &str, is_resumed: bool) -> String {
-    if is_resumed { format!("a retry of {step}") } else { step.to_owned() }
+/// The name of a step's entry. It tells apart the steps with one name, which may end in any order.
+pub(super) fn entry_name(step: String, instance: Option<usize>, is_resumed: bool) -> String {
+    let step = match instance {
+        Some(earlier @ 1..) => format!("{step} #{}", earlier.saturating_add(1)),
+        _ => step,
+    };
+    if is_resumed { format!("a retry of {step}") } else { step }
 }
 
 /// The response that tells a worker to run other operations until a step's next attempt.
@@ -128,15 +131,55 @@ fn name_ended_call(event: &mut Event, position: usize) {
 }
 
 impl Apps {
+    /// Whether the first timer is due by the cohort's timestamp, which is read again if necessary.
+    pub(super) async fn is_due(&self, wait: &Wait, stored: &mut StoredEvent) -> Result<bool, Stop> {
+        let Some(until) = wait.until.map(TxClock) else { return Ok(false) };
+        if stored.read_time < until && until <= self.timer_now() {
+            let read = self.read(APP_EVENTS, stored.key.in_table(APP_EVENTS), None, step_deadline()).await?;
+            stored.read_time = read.read_time;
+        }
+        Ok(until <= stored.read_time)
+    }
+
+    /// Replays the workflow after the next response, timer or call. It stays in its lane meanwhile,
+    /// because its requests exist only in memory.
+    pub(super) async fn await_steps(
+        &self,
+        attempt: &mut Attempt<'_>,
+        event: &Event,
+        wait: &Wait,
+        fetches: &mut Fetches,
+    ) -> Result<Next, Stop> {
+        if wait.poll {
+            return Ok(Next::Response(NOTHING));
+        }
+        if !fetches.has_news {
+            if !fetches.is_waiting() && wait.until.is_none() {
+                return Err(failed("`wait` has `busy`, but no step is waiting for a response"));
+            }
+            attempt.dismiss().await;
+            let left = wait.until.map_or(LOOK.end, |until| between(self.timer_now(), TxClock(until)));
+            let until = Instant::now() + left.clamp(Duration::from_millis(1), LOOK.end);
+            tokio::select! {
+                biased;
+                () = fetches.next_response() => {}
+                Ok(Some(_)) = self.first_to_end(&event.flow.steps, &wait.calls, until) => {}
+                () = sleep_until(until) => {}
+            }
+            fetches.has_news = true;
+        }
+        Err(Stop::Again)
+    }
+
     /// Records the first of the calls to end, or lets the workflow sleep until it polls them again.
-    /// Returns `None` if there are no calls, or if a timer `is_due` and no call has ended.
+    /// Returns `None` if there are no calls, or if none has ended and this `only_looks`.
     pub(super) async fn await_calls(
         &self,
         owner: &Owner,
         attempt: &mut Attempt<'_>,
         stored: &mut StoredEvent,
         wait: &Wait,
-        is_due: bool,
+        only_looks: bool,
     ) -> Result<Option<Next>, Stop> {
         let history = &stored.event.flow.steps;
         let Some(last) = history.last().filter(|_| !wait.calls.is_empty()) else { return Ok(None) };
@@ -147,7 +190,7 @@ impl Apps {
         let left = || wait.until.map_or(Duration::MAX, |until| between(self.timer_now(), TxClock(until)));
         let mut ended = self.first_to_end(history, &wait.calls, Instant::now()).await?;
         let must_wait = ended.is_none();
-        if must_wait && is_due {
+        if must_wait && only_looks {
             return Ok(None);
         } else if must_wait {
             // A called handler may need this worker.

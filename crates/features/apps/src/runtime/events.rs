@@ -5,8 +5,9 @@
 
 use super::attempt::{Attempt, Scope, Stop};
 use super::draft::{Draft, Emitted};
+use super::fetches::Fetches;
 use super::idempotency::Precedents;
-use super::workflow::{Fetches, Position, diverged};
+use super::workflow::{Position, diverged};
 use super::{Apps, step_deadline};
 use crate::rules::error::{AppError, split_stack};
 use crate::rules::idempotency::Output;
@@ -136,6 +137,8 @@ impl Apps {
         let (mut carried, mut conflicts) = (Carried::default(), 0);
         while conflicts < CONFLICTS_MAX {
             match self.attempt_event(key, written, &mut carried).await {
+                // The requests of other steps would not survive a return to the dispatcher.
+                Ok(Handled::Later(time)) if !carried.fetches.is_empty() && time <= self.now() => {}
                 Ok(handled) => return handled,
                 Err(Stop::Again) if std::mem::take(&mut carried.has_waited) => {}
                 Err(Stop::Again) => {
@@ -290,7 +293,10 @@ impl Apps {
             let step = position.as_ref().and_then(|it| it.open.as_ref()?.precedents.as_ref());
             let is_repeated = precedents.as_ref().or(step).and_then(Precedents::record).is_some();
             let ran = ran.map_err(|stop| attempt.redact_error(stop));
-            (carried.has_waited, cause) = (carried.fetches.take_news(), attempt.cause);
+            (carried.has_waited, cause) = (std::mem::take(&mut carried.fetches.has_news), attempt.cause);
+            if matches!(ran, Ok(None | Some(Handled::Gone))) && !carried.fetches.is_empty() {
+                self.0.stats.log(self, &owner.app.name, &owner.name, carried.fetches.abandon());
+            }
             carried.has_only_read = ran.is_err() || !attempt.draft.has_effects();
             match ran {
                 Ok(Some(handled)) => Ok(Ok(handled)),
@@ -355,6 +361,9 @@ impl Apps {
             Err(Stop::Error(error)) if !error.passes() => error,
             Err(stop) => return Err(stop),
         };
+        if let Some(step) = position.as_ref().and_then(|it| it.open.as_ref()) {
+            carried.fetches.forget(&step.id);
+        }
         let handled = self.fail_event(&owner, &mut stored, &error, cause, position).await?;
         self.0.stats.ended(self, &owner.app, &owner.name, began.elapsed(), Some(&error));
         Ok(handled)

@@ -31,7 +31,7 @@ impl Apps {
             (_, None) => Location::BetweenSteps,
             _ => Location::Step,
         };
-        let within = step.map(|it| format!("{}: ", it.name)).unwrap_or_default();
+        let within = step.map(|it| format!("{}: ", it.id.name)).unwrap_or_default();
         (event.attempts, event.error) = (event.attempts + 1, clipped(format!("{within}{error}")));
         (event.failed_version, event.retry) =
             (owner.app.version.number, step.map(|it| it.retry).or(event.retry));
@@ -48,9 +48,6 @@ impl Apps {
         };
         let (name, mut ops) = (format!("{}@{}", owner.app.name, owner.name), Vec::new());
         let outcome = match (failure.decide(), step) {
-            (_, Some(step)) if overlap.is_some_and(|it| it.is_overdue) => {
-                record_attempt(event, step, suspension(step, error, now), now)
-            }
             // After a bug, a timer must not lead the workflow on to a compensation.
             (Decision::Retry, Some(step)) if overlap.is_some() && cause != Cause::Bug => {
                 let retry_at = later(self.timer_now(), step.retry.delay_after(attempts));
@@ -101,7 +98,7 @@ fn fail_step(event: &mut Event, step: &OpenStep, error: &AppError, time: TxClock
 
 /// Appends the response to a step's failed attempt to the workflow's history.
 fn record_attempt(event: &mut Event, step: &OpenStep, response: Bytes, time: TxClock) -> EventOutcome {
-    event.flow.steps.push(Step { name: step.recorded_name(), time, response, has_failed: false });
+    event.flow.steps.push(Step { name: step.entry_name.clone(), time, response, has_failed: false });
     let unpinned = event.flow.version.replace(step.version.clone());
     if let Err(error) = check_size(event) {
         event.flow.steps.pop();

@@ -210,13 +210,12 @@ impl Apps {
         &self,
         owner: &Owner,
         event: &Event,
-        (step, began): (&str, usize),
+        step: (&str, usize),
     ) -> Result<Option<Precedents>, AppError> {
         if !self.keeps_records() {
             return Ok(None);
         }
-        let (transaction, state) =
-            (event.transaction((&owner.app.name, &owner.name), step, began), self.state());
+        let (transaction, state) = (event.transaction((&owner.app.name, &owner.name), step), self.state());
         match may_be_repeated(event, &state) {
             true => self.precedents(transaction, step_deadline()).await.map(Some),
             false => Ok(Some(Precedents { transaction, state, found: Vec::new() })),

@@ -4,18 +4,17 @@
 
 use super::attempt::{Attempt, Stop, failed};
 use super::concurrency::{self, CALL_ENDED, Overlap, TIMER_FIRED, TIMERS_STARTED};
-use super::draft::Emitted;
+use super::draft::{Draft, Emitted};
 use super::events::{EventOutcome, Owner, StoredEvent, time_allowed};
+use super::fetches::{Fetches, replay_after_response};
 use super::idempotency::{Precedents, trace_events};
 use super::{Apps, step_deadline};
 use crate::rules::error::AppError;
 use crate::rules::idempotency::Output;
-use crate::rules::protocol::{
-    Call, Fetch, FetchError, Fetched, FlowQuestion, Item, Object, array, clipped, parse_delay,
-};
+use crate::rules::protocol::{Call, FlowQuestion, Object, StepRequest, array, clipped, parse_delay};
 use crate::rules::queue::Handled;
 use crate::rules::retry::RetryPolicy;
-use crate::rules::rows::{Ending, Event, PendingCall, Sender, Step, between, encode, endpoint, number_of};
+use crate::rules::rows::{Ending, Event, PendingCall, Sender, Step, between, encode};
 use crate::workers::Lease;
 use bytes::Bytes;
 use skein_model::apps::AppVersion;
@@ -23,31 +22,23 @@ use skein_model::limits::VALUE_BYTES_MAX;
 use skein_model::{TxClock, Value};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::time::{Instant, timeout};
+use tokio::time::Instant;
 
 /// The maximum number of steps in a workflow. The limit is needed because each step rewrites the
 /// row that stores the results of all earlier steps.
 const STEPS_MAX: usize = 1000;
-/// The maximum number of HTTP requests per step.
-const FETCHES_MAX: usize = 32;
 /// The minimum and maximum interval at which a workflow polls a run.
 pub(super) const LOOK: std::ops::Range<Duration> = Duration::from_secs(1)..Duration::from_secs(60);
-const NOTHING: Bytes = Bytes::from_static(b"{}");
+pub(super) const NOTHING: Bytes = Bytes::from_static(b"{}");
+/// The response for a step or an HTTP request that cannot proceed yet.
+pub(super) const BUSY: Bytes = Bytes::from_static(br#"{"busy":true}"#);
 
-/// The responses that a workflow's current step has received so far.
-#[derive(Default)]
-pub(super) struct Fetches {
-    step: usize,
-    /// The digest of each request, and its response.
-    responses: Vec<(u128, Bytes)>,
-    has_news: bool,
-}
-
-impl Fetches {
-    /// Whether a response has arrived since this method was last called.
-    pub(super) fn take_news(&mut self) -> bool {
-        std::mem::take(&mut self.has_news)
-    }
+/// Identifies a step within its workflow.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct StepId {
+    pub(super) name: String,
+    /// The number of earlier steps with this name.
+    pub(super) instance: usize,
 }
 
 /// An attempt's position in the sequence of steps.
@@ -67,12 +58,14 @@ impl Position {
 
 /// A step that is running.
 pub(super) struct OpenStep {
-    pub(super) name: String,
+    pub(super) id: StepId,
+    /// The name of this attempt's entry in the history.
+    pub(super) entry_name: String,
     pub(super) retry: RetryPolicy,
     /// The version that the workflow keeps once the step's outcome is recorded.
     pub(super) version: Arc<AppVersion>,
-    /// The [`endpoint`] of each HTTP request that the step has made.
-    endpoints: Vec<u128>,
+    /// The [endpoint](crate::rules::rows::endpoint) of each HTTP request that the step has made.
+    pub(super) endpoints: Vec<u128>,
     /// The length of the history at the step's first attempt.
     pub(super) began: usize,
     /// Set if the step runs concurrently with other operations.
@@ -83,9 +76,9 @@ pub(super) struct OpenStep {
 }
 
 impl OpenStep {
-    /// The name of this attempt's entry in the history.
-    pub(super) fn recorded_name(&self) -> String {
-        concurrency::entry_name(&self.name, self.overlap.is_some_and(|it| it.failed_attempts != 0))
+    /// Whether a timer is due, which must fire before the step sends another request.
+    pub(super) fn defers_requests(&self, now: TxClock) -> bool {
+        self.overlap.and_then(|it| it.until).is_some_and(|until| until <= now)
     }
 }
 
@@ -138,18 +131,20 @@ impl Apps {
         fetches: &mut Fetches,
     ) -> Result<Next, Stop> {
         let mut name = match (&question, &position.open) {
-            (FlowQuestion::Done(_) | FlowQuestion::Fetch(_), Some(step)) => step.recorded_name(),
-            (FlowQuestion::Done(_) | FlowQuestion::Fetch(_), None) => {
+            (FlowQuestion::Done(_) | FlowQuestion::Fetch(..), Some(step)) => step.entry_name.clone(),
+            (FlowQuestion::Pause, Some(_)) => return pause(attempt, position, &stored.event, fetches).await,
+            (FlowQuestion::Done(_) | FlowQuestion::Fetch(..) | FlowQuestion::Pause, None) => {
                 return Err(failed("fetch can be used only within a step"));
             }
-            (_, Some(OpenStep { name, .. })) => {
-                return Err(failed(format!("{name} has not finished, and steps cannot be nested")));
+            (_, Some(OpenStep { id, .. })) => {
+                return Err(failed(format!("{} has not finished, and steps cannot be nested", id.name)));
             }
             _ if attempt.draft.has_effects() => {
                 return Err(failed("a workflow can write only within a step"));
             }
-            (FlowQuestion::Step(name, _, wait), None) => {
-                concurrency::entry_name(&step_name(name), wait.as_ref().is_some_and(|it| it.resume.is_some()))
+            (FlowQuestion::Step(step, wait), None) => {
+                let is_resumed = wait.as_ref().is_some_and(|it| it.resume.is_some());
+                concurrency::entry_name(step_name(&step.name), step.instance, is_resumed)
             }
             (FlowQuestion::Timers(_), None) => TIMERS_STARTED.to_owned(),
             (FlowQuestion::Wait(_), None) => TIMER_FIRED.to_owned(),
@@ -166,7 +161,12 @@ impl Apps {
         if let Some(Step { name: done, response, .. }) = history.get(position.passed) {
             let is_overtaken = question.wait().is_some() && (done == TIMER_FIRED || done == CALL_ENDED);
             if *done != name && !is_overtaken {
-                return Err(diverged(&name, done).into());
+                // An operation that began later may have ended first.
+                return match question {
+                    FlowQuestion::Step(_, Some(_)) => Ok(Next::Response(BUSY)),
+                    FlowQuestion::Wait(wait) if wait.busy => Err(diverged("other steps", done).into()),
+                    _ => Err(diverged(&name, done).into()),
+                };
             }
             position.passed += 1;
             attempt.replies.clear();
@@ -181,19 +181,34 @@ impl Apps {
             ))
             .into());
         }
-        // A step whose attempt has begun is finished before anything else may overtake it.
-        let has_fetched = fetches.step == position.passed && !fetches.responses.is_empty();
-        let has_begun =
-            matches!(question, FlowQuestion::Step(..)) && (has_fetched || stored.event.attempts != 0);
+        let step_id = match &question {
+            FlowQuestion::Step(StepRequest { name, instance, .. }, _) => {
+                let name = step_name(name);
+                let instance = instance.unwrap_or_else(|| stored.event.steps_named(&name, position.passed));
+                Some(StepId { name, instance })
+            }
+            _ => position.open.as_ref().map(|step| step.id.clone()),
+        };
+        if question.wait().is_some() && step_id.as_ref().is_some_and(|id| fetches.is_paused(id)) {
+            return Ok(Next::Response(BUSY));
+        }
+        // A step whose attempt has begun sees its responses before anything else may overtake it.
+        let has_fetched = step_id.as_ref().is_some_and(|id| fetches.has_sent(id));
+        let has_begun = step_id.is_some() && (has_fetched || stored.event.attempts != 0);
         if let Some(wait) = question.wait().filter(|_| !has_begun).cloned() {
             let is_idle = matches!(question, FlowQuestion::Wait(_));
-            let is_due = wait.until.is_some_and(|until| until <= stored.read_time.0);
+            let is_due = self.is_due(&wait, stored).await?;
+            let waits_for_steps = is_idle && !is_due && (wait.busy || wait.poll);
             if (is_idle || is_due)
-                && let Some(next) = self.await_calls(owner, attempt, stored, &wait, is_due).await?
+                && let Some(next) =
+                    self.await_calls(owner, attempt, stored, &wait, is_due || waits_for_steps).await?
             {
                 *position = Position { passed: position.passed + 1, ..Position::new(false) };
                 attempt.scope.deadline = Instant::now() + time_allowed(&attempt.scope);
                 return Ok(next);
+            }
+            if waits_for_steps {
+                return self.await_steps(attempt, &stored.event, &wait, fetches).await;
             }
             if is_due {
                 (question, name) = (FlowQuestion::Wait(Box::new(wait)), TIMER_FIRED.to_owned());
@@ -209,9 +224,9 @@ impl Apps {
         event.flow.replies.append(&mut attempt.replies);
         let finished = |name, response| Step { name, time: self.now(), response, has_failed: false };
         let began = question.wait().and_then(|it| it.resume).unwrap_or(position.passed);
-        let precedents = match &question {
-            FlowQuestion::Step(step, ..) => {
-                self.event_precedents(owner, &stored.event, (&step_name(step), began)).await?
+        let precedents = match (&question, &step_id) {
+            (FlowQuestion::Step(..), Some(id)) => {
+                self.event_precedents(owner, &stored.event, (&id.name, id.instance)).await?
             }
             _ => None,
         };
@@ -231,11 +246,12 @@ impl Apps {
                 response = self.step_result(attempt, precedents.as_ref(), event, (None, None)).await?;
                 event.flow.steps.push(finished(name, response.clone()));
             }
-            FlowQuestion::Step(step, retry, wait) => {
+            FlowQuestion::Step(step, wait) => {
                 attempt.check_storable(name.as_bytes())?;
-                let retry = RetryPolicy::new(&retry).map_err(failed)?;
+                let retry = RetryPolicy::new(&step.retry).map_err(failed)?;
                 position.open = Some(OpenStep {
-                    name: step_name(&step),
+                    id: step_id.ok_or(Stop::Again)?,
+                    entry_name: name,
                     retry,
                     version: version.clone(),
                     endpoints: Vec::new(),
@@ -249,7 +265,8 @@ impl Apps {
                 attempt.drawn = (position.passed as u64) << 32;
                 return Ok(Next::Response(NOTHING));
             }
-            FlowQuestion::Fetch(item) => {
+            FlowQuestion::Pause => unreachable!("a pause is handled above"),
+            FlowQuestion::Fetch(item, overlaps) => {
                 attempt.replies = event.flow.replies.split_off(stored.event.flow.replies.len());
                 // The request has effects outside the cell, so pin the code version first.
                 if stored.event.flow.version.is_none() {
@@ -258,7 +275,8 @@ impl Apps {
                     self.commit_event(owner, &mut next, None, EventOutcome::Requeue).await?;
                     return Err(Stop::Again);
                 }
-                return self.fetch(owner, attempt, *item, position, event, fetches).await;
+                let step = position.open.as_mut().ok_or(Stop::Again)?;
+                return self.fetch((owner, event), attempt, (*item, overlaps), step, fetches).await;
             }
             FlowQuestion::Done(mut item) => {
                 attempt.check_scans().await?;
@@ -299,8 +317,8 @@ impl Apps {
                     })
                     .collect();
                 if self.keeps_records() {
-                    let step = event.transaction((&owner.app.name, &owner.name), &name, position.passed);
-                    trace_events(step, &mut emits);
+                    let step = (&name[..], event.steps_named(&name, position.passed));
+                    trace_events(event.transaction((&owner.app.name, &owner.name), step), &mut emits);
                 }
                 self.0.stats.emitted(&owner.app, &owner.name, &emits);
                 let calls_workflow = emits.iter().any(|it| it.to.is_workflow());
@@ -335,6 +353,9 @@ impl Apps {
         let effects = (std::mem::take(&mut attempt.draft), &attempt.scope);
         self.commit_event_with(owner, &mut next, Some(effects), event_outcome, ops).await?;
         stored.event.place.iter().for_each(|place| self.0.watchers.notify(place.run));
+        if let Some(step) = &position.open {
+            fetches.forget(&step.id);
+        }
         // The workflow must not continue with the result of a step's second execution.
         let needs_replay = is_recorded && position.open.is_some();
         (*stored, *position) = (next, Position { passed: position.passed + 1, ..Position::new(false) });
@@ -366,67 +387,6 @@ impl Apps {
         Ok(Object::new().with("done", &true).value(output.value.as_ref()).end())
     }
 
-    /// Returns the response from an earlier attempt, or sends the request and replays the workflow.
-    async fn fetch(
-        &self,
-        owner: &Owner,
-        attempt: &mut Attempt<'_>,
-        mut item: Item,
-        position: &mut Position,
-        event: &Event,
-        fetches: &mut Fetches,
-    ) -> Result<Next, Stop> {
-        if fetches.step != position.passed {
-            *fetches = Fetches { step: position.passed, ..Fetches::default() };
-        }
-        let Some(OpenStep { name: step, endpoints, began, overlap, .. }) = &mut position.open else {
-            return Err(Stop::Again);
-        };
-        let (body, mut headers, Item { url, method, .. }) = (item.value()?, item.headers()?, item);
-        let method = method.unwrap_or_else(|| if body.is_some() { "POST" } else { "GET" }.to_owned());
-        endpoints.push(endpoint(&method, &url));
-        let request =
-            number_of(&[method.as_bytes(), url.as_bytes(), body.as_ref().map_or(b"", |it| &it.bytes)]);
-        if let Some((sent, reply)) = fetches.responses.get(endpoints.len() - 1) {
-            if *sent != request {
-                let why = "the step made a different request when it was replayed after a response; \
-                     generate random numbers and timestamps in an earlier step";
-                return Err(AppError::Invalid(why.to_owned()).into());
-            }
-            return Ok(Next::Response(reply.clone()));
-        }
-        if FETCHES_MAX < endpoints.len()
-            || VALUE_BYTES_MAX < fetches.responses.iter().map(|it| it.1.len()).sum()
-        {
-            let why = format!(
-                "a step can make at most {FETCHES_MAX} requests and receive at most {VALUE_BYTES_MAX} \
-                 bytes of responses"
-            );
-            return Err(AppError::TooLarge(why).into());
-        }
-        attempt.dismiss().await;
-        if !headers.keys().any(|name| name.eq_ignore_ascii_case("idempotency-key")) {
-            let key = event.idempotency_key((&owner.app.name, &owner.name), step, *began, endpoints);
-            headers.insert("idempotency-key".into(), key);
-        }
-        let allowed = attempt.scope.version.manifest.fetch.clone();
-        let send = || self.0.platform.fetch(Fetch { url, method, headers, body, allowed });
-        let response = match overlap {
-            Some(Overlap { deadline: Some(deadline), is_overdue, .. }) => {
-                let left = between(self.timer_now(), *deadline);
-                let response = if left.is_zero() { None } else { timeout(left, send()).await.ok() };
-                *is_overdue = response.is_none();
-                let why = "it timed out while waiting for a response, and its request may have taken effect";
-                response.ok_or_else(|| failed(why))?
-            }
-            _ => send().await,
-        };
-        let reply = response.map_or_else(FetchError::into_json, Fetched::into_json);
-        fetches.responses.push((request, reply));
-        fetches.has_news = true;
-        Err(Stop::Again)
-    }
-
     /// Waits briefly for the run started by a workflow's call, and commits that run's replies. If
     /// the run is still in progress, the workflow sleeps for a quarter of the time that it has
     /// already waited.
@@ -447,6 +407,22 @@ impl Apps {
         self.commit_event(owner, &mut stored, None, EventOutcome::Requeue).await?;
         Err(Stop::Again)
     }
+}
+
+/// Leaves the running step. If it overlaps nothing, the workflow waits for its next response.
+async fn pause(
+    attempt: &mut Attempt<'_>,
+    position: &mut Position,
+    event: &Event,
+    fetches: &mut Fetches,
+) -> Result<Next, Stop> {
+    let Some(step) = position.open.take_if(|step| step.overlap.is_some()) else {
+        return Err(replay_after_response(attempt, fetches).await);
+    };
+    fetches.pause(&step.id);
+    attempt.draft = Draft::default();
+    attempt.replies.truncate(step.first_reply - event.flow.replies.len());
+    Ok(Next::Response(NOTHING))
 }
 
 fn step_name(name: &str) -> String {

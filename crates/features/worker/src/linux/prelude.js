@@ -420,6 +420,13 @@ function checkFlow(flow) {
   }
 }
 
+function checkOutsideStep(flow) {
+  checkFlow(flow)
+  if (run.step) {
+    throw new TypeError("within a step, only flow.fetch, flow.secret and flow.log can be used")
+  }
+}
+
 /**
  * Records an invalid use of `flow` outside a step, which ends the workflow even if the error is
  * caught. A `catch` block would otherwise compensate for steps that have succeeded.
@@ -433,11 +440,8 @@ function misuse(error) {
  * Hands an operation to the scheduler. `settle` gets the host's response, and the function that
  * fulfils the promise. The workflow may catch an error, unless the request was invalid.
  */
-function enqueue(flow, { kind, question, duration, prepare, settle }) {
-  checkFlow(flow)
-  if (run.step) {
-    throw new TypeError("within a step, only flow.fetch, flow.secret and flow.log can be used")
-  }
+function enqueue(flow, { kind, question, duration, instance, prepare, settle }) {
+  checkOutsideStep(flow)
   // Capture the stack now, because a later error would have no location in the script.
   const origin = new Error()
   const locate = error => Object.assign(error, { stack: origin.stack })
@@ -447,10 +451,11 @@ function enqueue(flow, { kind, question, duration, prepare, settle }) {
     promise,
     locate,
     duration,
-    ask(wait) {
+    instance,
+    ask(fields) {
       try {
         prepare?.()
-        return sendBetweenSteps(wait ? `${question},${wait}` : question)
+        return sendBetweenSteps(question + fields)
       } catch (error) {
         throw locate(error)
       }
@@ -487,19 +492,40 @@ function stepFailure(step, { error, status, index }) {
 function enqueueStep(flow, name, f, options, mayFetch) {
   const question = `"step":${quoted("the name of a step", name)}${packRetry(options)}`
   if (typeof f !== "function") throw new TypeError("a step requires a function")
-  let number // the same in every attempt
+  checkOutsideStep(flow)
+  const number = ++run.steps, instance = run.instances.get(`${name}`) ?? 0
+  run.instances.set(`${name}`, instance + 1)
   return enqueue(flow, {
     kind: "step",
     question,
-    prepare: () => (number ??= ++run.steps),
+    instance,
     settle(response, resolve) {
       if (response.error !== undefined) throw stepFailure(`${name}`, response)
       if (response.done) return resolve(unpack(response))
-      run.step = { resolve, mayFetch, number }
+      run.step = { resolve, mayFetch, number, requests: [], racesBefore: races.racesInSteps }
       races.suspend()
       run.step.state = watch(f)
     },
   })
+}
+
+/**
+ * Gives a step its next response, if that has arrived. Responses come in the order of the requests,
+ * so that a retry numbers its later requests in the same way, unless the step races them.
+ */
+function deliver(step) {
+  const { requests } = step, arrived = requests.filter(it => !it.response.busy)
+  if (hasRaced(step)) arrived.sort((one, other) => one.response.arrival - other.response.arrival)
+  else if (arrived[0] !== requests[0]) return false
+  if (arrived.length === 0) return false
+  requests.splice(requests.indexOf(arrived[0]), 1)
+  races.suspend()
+  arrived[0].resolve()
+  return true
+}
+
+function hasRaced(step) {
+  return step.racesBefore !== races.racesInSteps
 }
 
 const fingerprints = new Map()
@@ -563,7 +589,8 @@ class Flow {
         ? `,${pack(`${body}`, named?.[1] ?? "application/x-www-form-urlencoded")}`
         : `,${pack(body, named?.[1] ?? plain, encodeInRequest)}`
     }
-    const response = send(`"fetch":{${members}}`)
+    const response = send(`"fetch":{${members}},"overlap":true`)
+    await new Promise(resolve => run.step.requests.push({ response, resolve }))
     const ok = response.status >= 200 && response.status < 300
     if (!ok && !response.invalid) run.step.fetchFailed = true
     succeeded(response, response.invalid)
@@ -748,9 +775,9 @@ export function begin(message) {
     return conclude(result)
   }
   const { Scheduler } = library("scheduler")
-  run = { call, flow: new Flow(call), scheduler: new Scheduler(sendBetweenSteps), steps: 0 }
-  races.track(true)
-  run.state = watch(() => f(data, run.flow))
+  run = { call, flow: new Flow(call), scheduler: new Scheduler(sendBetweenSteps), steps: 0, instances: new Map() }
+  const promise = races.begin(() => f(data, run.flow))
+  run.state = races.unobserved(() => watch(() => promise))
 }
 
 /** Runs a workflow's next operation when no other code can run. The result is as for `begin`. */
@@ -761,8 +788,15 @@ export function advance() {
   if (run.misuse) throw run.misuse
   if (state.failed) throw state.value
   if (step) {
-    if (!step.state.ended) throw new TypeError("a step awaits a promise that can never settle")
     if (step.state.failed) throw step.state.value
+    if (step.requests.length > 0 && !(step.state.ended && hasRaced(step))) {
+      if (deliver(step)) return
+      // The step's function runs again when a response has arrived.
+      for (const [promise, it] of uncaught) if (it.step === step) uncaught.delete(promise)
+      run.step = undefined
+      return run.scheduler.pause()
+    }
+    if (!step.state.ended) throw new TypeError("a step awaits a promise that can never settle")
     throwUncaught(step)
     const result = step.state.value === undefined ? "{}" : `{${packResult(step.state.value)}}`
     succeeded(sendBetweenSteps(`"done":${result}`))
@@ -773,7 +807,7 @@ export function advance() {
   if (run.conclusion === undefined) {
     if (run.scheduler.advance(state.ended)) return
     throwUncaught()
-    if (!state.ended) throw new TypeError("the workflow awaits a promise that can never settle")
+    if (!state.ended) throw run.scheduler.deadlock()
     run.conclusion = conclude(state.value)
   }
   if (!run.scheduler.checkLeftovers()) return run.conclusion
@@ -801,7 +835,7 @@ export function isBug(error) {
 
 /** Ends a call. */
 export function close() {
-  if (run) races.track(false)
+  if (run) races.end()
   run = openDb = undefined
   doublesRead.clear()
 }

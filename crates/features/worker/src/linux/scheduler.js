@@ -3,10 +3,10 @@
 // makes the same decisions.
 
 /** @type {typeof import("./races.js")} */
-const { deadlineOf, hasWaiters, isLost } = /** @type {any} */ (import.meta).prelude.library("races")
+const { hasWaiters, statusOf } = /** @type {any} */ (import.meta).prelude.library("races")
 
-/** The maximum number of calls that a workflow waits for at once. */
-const CALLS_MAX = 16
+/** The maximum number of calls, and of steps, that a workflow waits for at once. */
+const OVERLAP_MAX = 16
 /** The maximum number of sleeps that are skipped after a workflow has returned. */
 const SKIPS_MAX = 1000
 
@@ -14,11 +14,11 @@ const SKIPS_MAX = 1000
  * @typedef {object} Operation
  * @property {"step" | "sleep" | "call" | "finish"} kind
  * @property {Promise<unknown>} promise
- * @property {(wait?: string) => any} ask Sends the request, with the fields of `wait` if given.
+ * @property {(fields: string) => any} ask Sends the request, followed by more fields.
  * @property {(response: object) => void} settle
  * @property {(error: Error) => Error} locate Gives an error the stack of the operation's creation.
  * @property {string} [duration] The duration of a sleep.
- * @property {number} [deadline] When a rival of the step was due during its last attempt.
+ * @property {number} [instance] The number of earlier steps with the same name.
  * @property {number} [position] The host's number for a call or step that has started.
  */
 
@@ -34,6 +34,10 @@ export class Scheduler {
   #timers = []
   /** @type {Operation[]} */
   #calls = []
+  /** The steps that cannot proceed until something else has happened. @type {Set<Operation>} */
+  #busy = new Set()
+  /** Puts the step whose function is running back into the queue. */
+  #requeue = () => {}
   #clock = 0
   #isConcurrent = false
   /** Whether operations have overlapped in a history from before cell version 0.10. */
@@ -63,8 +67,9 @@ export class Scheduler {
       const isAlone = this.#queue.length === 1 && this.#isWanted(this.#queue[0])
       if (isAlone || !this.#beginConcurrency()) return this.#runAlone(remove(this.#queue, this.#queue[0]))
     }
-    const next = this.#queue.find(this.#isWanted)
     const calls = this.#calls.filter(this.#isWanted)
+    const isFull = { step: this.#busy.size >= OVERLAP_MAX, call: calls.length >= OVERLAP_MAX, sleep: false, finish: false }
+    const next = this.#queue.find(it => !isFull[it.kind] && !this.#busy.has(it) && this.#isWanted(it))
     if (this.#newSleeps.length > 0) {
       const isAlone = this.#newSleeps.length === 1 && this.#isWanted(this.#newSleeps[0]) &&
         !next && calls.length === 0 && !this.#timers.some(this.#isWanted)
@@ -73,10 +78,24 @@ export class Scheduler {
     }
     const timer = this.#timers.find(this.#isWanted)
     if (timer && timer.due <= this.#clock) this.#fire(timer)
-    else if (next || timer || calls.length > 0) {
-      this.#run(next?.kind === "call" && calls.length >= CALLS_MAX ? undefined : next, timer, calls)
-    } else return false
+    else if (next || timer || calls.length > 0 || this.#busy.size > 0) this.#run(next, timer, calls)
+    else return false
     return true
+  }
+
+  /** Lets other operations run while the current step waits for a response. */
+  pause() {
+    this.#send('"pause":true')
+    this.#requeue()
+  }
+
+  /** The error for a workflow that has not returned, although no operation is wanted. */
+  deadlock() {
+    const held = [...this.#queue, ...this.#calls, ...this.#timers].findLast(it => statusOf(it.promise) === "doubtful")
+    return held?.locate(new TypeError(
+      `this ${held.kind} was stopped, because it may belong to the loser of a race, which is a promise ` +
+        "that the workflow settles itself. Pass the promise of an async function to the race instead",
+    )) ?? new TypeError("the workflow awaits a promise that can never settle")
   }
 
   /**
@@ -87,7 +106,7 @@ export class Scheduler {
    */
   checkLeftovers() {
     const leftovers = [...this.#queue, ...this.#calls, ...this.#timers, ...this.#newSleeps]
-      .filter(it => !isLost(it.promise, true) && (it.kind !== "sleep" || hasWaiters(it.promise)))
+      .filter(it => statusOf(it.promise) !== "lost" && (it.kind !== "sleep" || hasWaiters(it.promise)))
     if (leftovers.length === 0) return false
     const next = leftovers.find(it => it.kind !== "sleep") ?? leftovers[0]
     if (next.kind !== "sleep" || ++this.#skips > SKIPS_MAX) {
@@ -102,15 +121,21 @@ export class Scheduler {
 
   /** @param {Operation} operation */
   #isWanted = ({ kind, promise }) => {
-    if (isLost(promise, this.#hasReturned)) return false
+    if (statusOf(promise) !== "wanted") return false
     if (!this.#hasReturned) return true
     return hasWaiters(promise) ? this.#wasSequential : kind !== "sleep"
   }
 
   /** @param {Operation} operation */
   #runAlone(operation) {
-    operation.settle(operation.ask())
+    this.#busy.clear()
+    operation.settle(this.#ask(operation, ""))
     return true
+  }
+
+  /** @param {Operation} operation @param {string} fields */
+  #ask({ ask, instance }, fields) {
+    return ask(this.#isConcurrent && instance !== undefined ? `,"instance":${instance}${fields}` : fields)
   }
 
   /** Returns false if the history was recorded with one operation at a time. */
@@ -153,28 +178,28 @@ export class Scheduler {
     const isAlone = !timer && calls.length === 0 && next?.position === undefined &&
       !this.#queue.some(it => it !== next && this.#isWanted(it))
     if (next && (isAlone || next.kind === "finish")) return void this.#runAlone(remove(this.#queue, next))
-    const deadline = next?.kind === "step" ? this.#deadline(next) : undefined
-    const wait = { until: timer?.due, calls: calls.map(it => it.position), resume: next?.position, deadline }
+    const busy = !next && this.#busy.size > 0 ? true : undefined
+    const wait = { until: timer?.due, calls: calls.map(it => it.position), resume: next?.position, busy }
     const fields = `"wait":${JSON.stringify(wait)}`
-    const response = next ? next.ask(fields) : this.#send(fields)
+    const response = next ? this.#ask(next, `,${fields}`) : this.#send(fields)
+    if (next && response.busy) return void this.#busy.add(next)
+    const busySteps = this.#busy
+    this.#busy = new Set()
     if (response.now !== undefined) this.#clock = response.now
     else if (response.call !== undefined) {
       const call = remove(this.#calls, calls.filter(it => it.position === response.call)[0])
-      call.settle(response.failed ? call.ask() : response)
+      call.settle(response.failed ? call.ask("") : response)
     } else if (next) {
-      remove(this.#queue, next).position = response.pending ?? response.resume
+      const place = this.#queue.indexOf(next)
+      this.#requeue = () => {
+        this.#queue.splice(place, 0, next)
+        this.#busy = busySteps.add(next)
+      }
+      remove(this.#queue, next).position = response.pending ?? response.resume ?? next.position
       if (response.pending !== undefined) this.#calls.push(next)
       else if (response.resume !== undefined) this.#schedule(next, response.at)
       else next.settle(response)
     }
-  }
-
-  /** When a step's requests are abandoned. @param {Operation} step */
-  #deadline(step) {
-    // If a step is still wanted after its deadline, that timer did not decide the race.
-    if (step.deadline !== undefined && step.deadline <= this.#clock) return undefined
-    const sleeps = this.#timers.values().filter(it => it.kind === "sleep" && this.#isWanted(it))
-    return (step.deadline = deadlineOf(step.promise, sleeps)?.due)
   }
 }
 

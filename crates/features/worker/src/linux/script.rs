@@ -63,7 +63,7 @@ fn observe_promise<'js>(ctx: Ctx<'js>, event: PromiseHookType, promise: Value<'j
         PromiseHookType::Init => 0,
         PromiseHookType::Before => 1,
         PromiseHookType::After => 2,
-        PromiseHookType::Resolve => return,
+        PromiseHookType::Resolve => 3,
     };
     if let Some(races) = ctx.userdata::<Object<'js>>()
         && races.get("observe").and_then(|it: Function<'js>| it.call::<_, ()>((event, promise))).is_err()

@@ -30,7 +30,7 @@ fn trace(body: &str) -> String {
             now += seconds(&report["sleep"]);
             json!({})
         } else if report["error"].is_string() {
-            assert_error(&report, "returned without awaiting");
+            assert_error(&report, "was stopped");
             assert_error(&report, "shop.js:");
             assert_eq!(report["bug"], true);
             events.push(format!("rejected@{now}"));
@@ -88,6 +88,72 @@ fn the_losers_of_a_race_do_not_run() {
 }
 
 #[test]
+fn a_loser_is_found_however_it_waits() {
+    for loser in [
+        "(async () => after(2).then(pay))()",
+        "(async () => { await 0; await after(2); await pay() })()",
+        "(async () => { await { then: end => end() }; await after(2); await pay() })()",
+        "(async () => { await { then: end => after(2).then(end) }; await pay() })()",
+        "({ then: end => after(2).then(pay).then(end) })",
+        "({ async then(end) { await after(2); end(await pay()) } })",
+        "Promise.try(async () => { await after(2); await pay() })",
+        "Promise.resolve().then(() => { const wait = after(2).then(pay); return after(3).then(() => wait) })",
+        "Promise.all([1, 2].map(async it => after(1 + it).then(pay)))",
+        "Array.fromAsync([2], async it => { await after(it); await pay() })",
+        "(async function* () { await after(2); yield await pay() })().next()",
+        "(async () => { for await (const _ of [after(2)]) await pay() })()",
+        "(async () => { for await (const _ of (async function* () { yield 0; yield after(2) })()) _ ?? await pay() })()",
+        "new Promise(end => { (async () => { await after(2); end(await pay()) })() })",
+        "new Promise(end => queueMicrotask(async () => { await after(2); end(await pay()) }))",
+        "(({ promise, resolve }) => (after(2).then(pay).then(it => resolve(it)), promise))(Promise.withResolvers())",
+        "(it => ((async () => { await it })(), it))(after(2).then(pay))",
+    ] {
+        for (race, deadline) in [("race", 1), ("any", 1), ("race", 5)] {
+            let body = format!(
+                "const pay = () => step('pay'), loser = {loser}
+                await step('first')
+                await Promise.{race}([loser, after({deadline})])
+                await after(9)
+                return step('end')"
+            );
+            let events = trace(&body);
+            assert_eq!(events.contains("pay@2"), deadline == 5, "{body}: {events}");
+            assert!(
+                events.contains(" end@1") && (deadline == 5 || !events.contains("pay")),
+                "{body}: {events}"
+            );
+        }
+    }
+}
+
+#[test]
+fn a_queue_of_the_workflows_own_runs_no_loser() {
+    let queue = "let isBusy = false; const jobs = []
+        const work = async () => { for (isBusy = true; jobs.length > 0; ) await jobs.shift()(); isBusy = false }
+        const queued = f => {
+          const { promise, resolve } = Promise.withResolvers()
+          jobs.push(async () => resolve(await f()))
+          if (!isBusy) work()
+          return promise
+        }
+        const both = ['a', 'b'].map(it => queued(() => step(it)))";
+    for (rest, expected) in [
+        ("return Promise.all(both)", "a@0 b@0 [a,b]@0"),
+        (
+            "const timeout = () => new Promise((_, fail) => after(5).then(() => fail()))
+            await Promise.all(both)
+            return Promise.all(['c', 'd'].map(it => queued(() => Promise.race([step(it), timeout()]))))",
+            "a@0 b@0 c@0 d@0 [c,d]@0",
+        ),
+        ("await Promise.race(both); await after(1); return both[1]", "a@0 b@1 b@1"),
+        ("await Promise.race(both); await after(1); return step('c')", "a@0 c@1 rejected@1"),
+        ("await Promise.race(both); return queued(() => step('c'))", "a@0 rejected@0"),
+    ] {
+        assert_eq!(trace(&format!("{queue}; {rest}")), expected, "{rest}");
+    }
+}
+
+#[test]
 fn a_race_stops_nothing_that_other_code_waits_for() {
     let slow = "const slow = async name => { await after(3); return step(name) }";
     for (body, expected) in [
@@ -104,6 +170,7 @@ fn a_race_stops_nothing_that_other_code_waits_for() {
             "const a = slow('a'); await Promise.race([a, after(1)]); await step('warn'); return await a",
             "warn@1 a@3 a@3",
         ),
+        ("await new Promise(end => after(1).then(() => (end(), slow('a')))); return after(4, 0)", "a@4 0@5"),
         (
             "const deadline = after(5, 'late')
             await Promise.race([slow('a'), deadline])
@@ -171,13 +238,25 @@ fn a_sequential_history_keeps_the_work_that_was_left_at_the_return() {
 }
 
 #[test]
-fn only_a_timer_that_races_against_a_step_is_its_deadline() {
-    let mut worker = workflow(
-        "await Promise.race([Promise.all([flow.sleep('1s'), flow.step('a', () => 1)]), flow.sleep('2s')])",
-    );
-    assert_eq!(worker.call("f", json!(0)), json!({"timers": ["1s", "2s"]}));
-    let report = worker.round_trip(json!({"due": [1, 2]}));
-    assert_eq!(report, json!({"step": "a", "wait": {"until": 1, "deadline": 2, "calls": []}}));
+fn a_step_that_waits_for_a_response_lets_the_next_one_start() {
+    let mut worker =
+        workflow("return Promise.race(['a', 'b'].map(it => flow.step('get', () => flow.fetch(it))))");
+    let busy = || json!({"busy": true});
+    worker.call("f", json!(0));
+    let mut report = worker.round_trip(json!({"due": []}));
+    for (instance, url) in ["a", "b"].into_iter().enumerate() {
+        assert_eq!(report, json!({"step": "get", "instance": instance, "wait": {"calls": []}}));
+        assert_eq!(worker.round_trip(json!({}))["fetch"]["url"], url);
+        assert_eq!(worker.round_trip(busy()), json!({"pause": true}));
+        report = worker.round_trip(json!({}));
+    }
+    assert_eq!(report, json!({"wait": {"calls": [], "busy": true}}));
+    worker.round_trip(json!({"stop": true}));
+
+    worker.call("f", json!(0));
+    worker.round_trip(json!({"due": []}));
+    assert_eq!(worker.round_trip(busy())["instance"], 1);
+    assert_eq!(worker.round_trip(json!({"done": true, "value": "b"})), json!({"reply": "b"}));
 }
 
 #[test]

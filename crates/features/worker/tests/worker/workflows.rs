@@ -13,7 +13,7 @@ fn steps_run_once_and_are_skipped_later() {
     assert_eq!(worker.call("f", json!(1)), json!({"step": "label"}));
     assert_eq!(
         worker.round_trip(json!({})),
-        json!({"fetch": {"url": "https://a/", "method": "POST", "value": 1}})
+        json!({"fetch": {"url": "https://a/", "method": "POST", "value": 1}, "overlap": true})
     );
     let label = json!({"status": 200, "ok": true, "headers": {}, "body": "L"});
     let report = worker.round_trip(json!({"status": 200, "headers": {}, "text": "L"}));
@@ -162,7 +162,7 @@ fn a_workflow_can_compensate_for_a_recorded_failure() {
         worker.call("f", json!(0));
         worker.round_trip(json!({"due": [5]}));
         assert_eq!(worker.round_trip(failure), json!({"wait": {"until": 5, "calls": []}}));
-        assert_eq!(worker.round_trip(json!({"now": 5})), json!({"step": "undo"}));
+        assert_eq!(worker.round_trip(json!({"now": 5})), json!({"step": "undo", "instance": 0}));
         assert_eq!(worker.round_trip(json!({})), json!({"done": {"value": seen}}));
         assert_eq!(worker.round_trip(json!({})), json!({}));
     }

@@ -4,6 +4,7 @@
 
 pub mod epochs;
 pub mod group;
+mod ranges;
 pub mod restrictions;
 pub mod state;
 pub mod watermarks;

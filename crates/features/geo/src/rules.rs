@@ -14,3 +14,4 @@ pub(crate) mod messages;
 pub(crate) mod replicas;
 #[cfg(test)]
 mod tests;
+pub(crate) mod translation;

@@ -6,32 +6,35 @@ mod copies;
 mod full_sync;
 mod history_gaps;
 mod inside;
+mod large_transactions;
 mod latest;
 mod link;
 mod listing;
 mod progress;
 mod receipts;
 mod records;
+mod rejoining;
 mod rollback;
 mod runner;
 mod scheduled_check;
 mod source;
 mod stalls;
 mod survey;
+mod table_ids;
 mod unique_indexes;
 mod versions;
 mod writers;
 
 pub use copies::CopiesPlan;
 
-use crate::rules::messages::{LinkReply, LinkRequest, LinkResponse, Links, Question};
+use crate::rules::messages::{LinkReply, LinkResponse, Links, Question};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use history_gaps::GapCache;
 use receipts::ReceiptBooks;
 use rollback::ProcessHistory;
 use skein_api::geo::document::GeoDocument;
-use skein_catalog::geo::group::{GeoGroup, digest};
+use skein_catalog::geo::group::GeoGroup;
 use skein_catalog::geo::state::GeoChange;
 use skein_catalog::geo::watermarks::Home;
 use skein_catalog::{CatalogError, Command};
@@ -43,6 +46,7 @@ use skein_model::{KeyRange, Pick, Refusal, RowOp, TableId, TxClock};
 use skein_values::{FETCHED_AT_ONCE, LargeRow, UploadError, Values};
 use std::sync::Arc;
 use std::time::Duration;
+use table_ids::OtherLayouts;
 use tokio::time::{Instant, sleep, timeout_at};
 use versions::PreviousReleases;
 
@@ -106,6 +110,7 @@ pub struct Geo {
 #[derive(Default)]
 struct Caches {
     gaps: GapCache,
+    layouts: OtherLayouts,
     releases: PreviousReleases,
 }
 
@@ -162,6 +167,7 @@ impl Geo {
     ) -> BoxFuture<'a, Result<Arc<GeoGroup>, GeoError>> {
         Box::pin(async move {
             self.check_addresses(&document)?;
+            self.prepare_to_leave(name).await;
             self.change_group(name, GeoChange::Put { document, cell: self.cell(), if_number }, deadline)
                 .await?;
             self.settled_group(name, deadline).await
@@ -182,6 +188,7 @@ impl Geo {
                 return self.change_group(name, GeoChange::Remove, deadline).await.map(|()| None);
             }
             let group = self.group(name)?;
+            self.prepare_to_leave(name).await;
             self.change_group(name, GeoChange::Remove, deadline).await?;
             if let Err(error) = self.forget_progress(&group).await {
                 tracing::warn!(group = name, %error, "cannot delete the progress records of a removed \
@@ -252,11 +259,9 @@ impl Geo {
     ) -> Result<LinkReply, GeoError> {
         let failed = |why: String| GeoError::link(cell, why);
         let member = group.document.cells.get(cell).ok_or_else(|| failed("it is not in the group".into()))?;
-        let (layout, known) = (group.layout(), [digest(&group.lineage()), seen]);
-        let request =
-            LinkRequest { from: self.cell(), to: member.cell, layout: digest(&layout), known, question };
         let began = Instant::now();
-        let reply = timeout_at(deadline, self.exchange(&group.name, cell, member, request)).await;
+        let reply =
+            timeout_at(deadline, self.exchange_translated(group, (cell, member), question, seen)).await;
         let reply = reply.unwrap_or_else(|_| Err(format!("no response within {:.1?}", began.elapsed())));
         let reply = reply.flatten().map_err(failed)?;
         self.check_history(group, reply.state.seen_of(self.home().site)).await?;
@@ -275,7 +280,7 @@ impl Geo {
         }
         let lengths = [reply.state.marks.len(), reply.state.gaps.len(), reply.state.indexed_after.len()];
         match &reply.answer {
-            LinkResponse::OtherLayout(theirs) => Err(failed(layout.difference(theirs, cell))),
+            LinkResponse::OtherLayout(theirs) => Err(failed(group.layout().difference(theirs, cell))),
             _ if lengths != [group.ranges.len(); 3] => Err(GeoError::wrong_response(cell)),
             _ => Ok(reply),
         }

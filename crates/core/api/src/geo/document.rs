@@ -169,9 +169,8 @@ impl GeoDocument {
 
     fn share(&self, entry: &SharedTable, schema: &Schema) -> Result<Share, String> {
         let SharedTable { table: name, key, end, writer } = entry;
-        let table = schema.table(name).ok_or_else(|| {
-            format!("this cell has no table {name}; create it with the same ID as in the other cells")
-        })?;
+        let table =
+            schema.table(name).ok_or_else(|| format!("this cell has no table {name}; create it first"))?;
         if table.is_managed {
             return Err(format!(
                 "table {name} is maintained by the server, so it cannot be replicated to other cells"
@@ -209,7 +208,8 @@ fn parse_keep(text: &str) -> Option<Duration> {
     Some(Duration::from_secs(ttl.seconds.into()))
 }
 
-/// The part of the document on which two cells must agree before they replicate rows.
+/// The part of the document on which two cells must agree before they replicate rows. Only the IDs
+/// of the tables may differ.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Layout {
     /// The IDs of the cells, by name.
@@ -221,21 +221,7 @@ pub struct Layout {
 impl Layout {
     /// Describes how another cell's layout differs from this one.
     pub fn difference(&self, other: &Layout, cell: &str) -> String {
-        self.other_id(other, cell).unwrap_or_else(|| {
-            let what = if self.cells == other.cells { "tables" } else { "cells" };
-            format!(
-                "the group document in {cell} lists different {what}; apply the same document to all cells"
-            )
-        })
-    }
-
-    /// Describes a table that has a different ID in the other cell, if there is one.
-    pub fn other_id(&self, other: &Layout, cell: &str) -> Option<String> {
-        let mut pairs = self.shares.iter().flat_map(|own| other.shares.iter().map(move |it| (own, it)));
-        let (own, it) = pairs.find(|(own, it)| own.name == it.name && own.table != it.table)?;
-        Some(format!(
-            "table {} has the ID {} here and {} in {cell}; create it with the same ID in all cells",
-            own.name, own.table, it.table
-        ))
+        let what = if self.cells == other.cells { "tables" } else { "cells" };
+        format!("the group document in {cell} lists different {what}; apply the same document to all cells")
     }
 }

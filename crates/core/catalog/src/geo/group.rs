@@ -21,8 +21,7 @@ pub struct GeoGroup {
     pub number: u64,
     /// This cell's name within the group.
     pub me: String,
-    /// The replicated ranges, in ascending order. The order is identical in all cells with the same
-    /// [`Layout`].
+    /// The replicated ranges, in ascending order. Their positions identify them in messages.
     pub ranges: Vec<GeoRange>,
     /// All known sites, with the names of their cells. A name is empty until the site has reported
     /// it.
@@ -114,6 +113,11 @@ pub struct Lineage {
 pub(super) type RangeEpochs = (TableId, KeyRange, Epochs);
 
 impl Lineage {
+    /// Replaces the table IDs, and omits the epochs of tables for which `id_of` returns `None`.
+    pub fn translate(&mut self, id_of: impl Fn(TableId) -> Option<TableId>) {
+        self.epochs.retain_mut(|(table, ..)| id_of(*table).map(|id| *table = id).is_some());
+    }
+
     /// Whether the lineage is small enough for the catalog. No real group comes near these limits.
     pub fn is_bounded(&self) -> bool {
         self.sites.len() <= 256 && postcard::to_vec(self).is_ok_and(|bytes| bytes.len() <= 1 << 20)

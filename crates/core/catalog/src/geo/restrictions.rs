@@ -6,7 +6,10 @@
 use super::group::{GeoGroup, GeoRange};
 use super::state::{Admission, GeoState};
 use skein_cohort::RequestError;
-use skein_model::{Expect, KeyRange, RowOp, Schema, SiteId, TableId, Transaction, TxClock, WriteOp};
+use skein_model::system_tables::RANGES;
+use skein_model::{
+    Expect, KeyRange, RangeAction, RowOp, Schema, SiteId, TableId, Transaction, TxClock, WriteOp,
+};
 use std::collections::BTreeMap;
 
 /// Always satisfied. As an operation's first precondition, it says that the conditions only protect
@@ -31,19 +34,23 @@ impl GeoState {
     /// Why a transaction must be rejected, and a group whose fence stops one of its writes.
     fn broken_restriction(&self, schema: &Schema, tx: &Transaction) -> Option<(&GeoGroup, String)> {
         let writes = || tx.ops.iter().filter(|op| op.op.writes());
-        let mut values = writes().filter(|op| op.op != WriteOp::Delete);
-        if let Some(duplicates) = values.find_map(|op| self.unchecked_uniqueness(schema, op.table)) {
+        let gets_values = |op: &RowOp| match op.range() {
+            Some(range) => matches!(range.action, RangeAction::Apply { .. }).then_some(range.table),
+            None => (op.op != WriteOp::Delete).then_some(op.table),
+        };
+        if let Some(duplicates) = writes().find_map(|op| self.unchecked_uniqueness(schema, gets_values(op)?))
+        {
             return Some(duplicates);
         }
         // No other cell sees a transaction that writes no replicated row, so it can be ordered at
         // the state of the group that this cell has.
-        let (written, _) = writes().find_map(|op| self.range_of(op.table, &op.key))?;
-        tx.ops.iter().filter(|op| !op.table.is_reserved()).find_map(|op| {
+        let (written, _) = writes().find_map(|op| self.ranges_touched_by(op).next())?;
+        tx.ops.iter().filter(|op| !op.table.is_reserved() || op.table == RANGES).find_map(|op| {
             let what = dependence(op, tx.condition)?;
-            let (group, range) = self.range_of(op.table, &op.key)?;
+            let (group, range) =
+                self.ranges_touched_by(op).find(|(group, range)| range.writer() != Some(&group.me))?;
             let (share, name) = (&range.share, &group.name);
             let detail = match range.writer() {
-                Some(writer) if writer == group.me => return None,
                 Some(writer) => format!(
                     "{writer} writes {share} in group {name}, so a transaction that writes replicated rows \
                      here cannot depend on these rows; read them outside the transaction, or give the \
@@ -64,7 +71,7 @@ impl GeoState {
         let index = unique_index(schema, table)?;
         let (group, range) =
             self.ranges_of(table).find(|(group, range)| range.writer() != Some(&group.me))?;
-        Some((group, describe_unique(group, range, index)))
+        Some((&**group, describe_unique(group, range, index)))
     }
 
     /// Rejects a change after which a unique index could get duplicates from another cell. A table
@@ -84,12 +91,6 @@ impl GeoState {
             Some((*table, describe_unique(group, range, index)))
         };
         schema.configs().keys().filter_map(unsound).collect()
-    }
-
-    fn ranges_of(&self, table: TableId) -> impl Iterator<Item = (&GeoGroup, &GeoRange)> {
-        let ranges =
-            self.groups.values().flat_map(|group| group.ranges.iter().map(|range| (&**group, range)));
-        ranges.filter(move |(_, range)| range.share.table == table)
     }
 }
 
@@ -111,8 +112,13 @@ fn describe_unique(group: &GeoGroup, range: &GeoRange, pointer: &str) -> String 
 
 /// Names the way in which an operation depends on its row's current version, if it does.
 fn dependence(op: &RowOp, condition: Option<TxClock>) -> Option<&'static str> {
+    // The conditions of a rewind only protect this cell's concurrent writes.
+    let is_rewind = |action| {
+        matches!(action, RangeAction::HoldWrites | RangeAction::Pause { .. } | RangeAction::Apply { .. })
+    };
     match op.op {
         _ if op.expect.first() == Some(&LOCAL_GUARD) => None,
+        _ if op.range().is_some_and(|range| is_rewind(range.action)) => None,
         WriteOp::Create(_) => Some("a create or a lock"),
         WriteOp::Change(_) => Some("an add, an append or a patch"),
         _ if condition.is_some() || !op.expect.is_empty() => Some("a write that depends on a row's version"),

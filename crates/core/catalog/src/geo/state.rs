@@ -134,6 +134,11 @@ pub enum Admission {
 }
 
 impl Admission {
+    /// The stricter of two decisions about local writes.
+    fn and(self, other: Admission) -> Admission {
+        if other == Admission::Allowed || matches!(self, Admission::Refused(_)) { self } else { other }
+    }
+
     /// Decides what happens after a fence has stopped the transaction. Returns `Ok` if the
     /// transaction should be retried, or otherwise the error to report.
     pub fn after_fence(&self) -> Result<(), RequestError> {
@@ -220,7 +225,8 @@ impl GeoState {
                 // Another group may have raised the fence of the same table. If the operation is up
                 // to date for its own group, give it the latest version so that it passes that
                 // fence too.
-                if self.range_of(op.table, &op.key).is_some_and(|(group, _)| group.fence <= op.fence) {
+                let fence = self.ranges_touched_by(op).map(|(group, _)| group.fence).max();
+                if fence.is_some_and(|fence| fence <= op.fence) {
                     op.fence = self.version;
                 }
             }
@@ -228,27 +234,31 @@ impl GeoState {
         }
         let mut admission = Admission::Allowed;
         for op in ops.iter_mut().filter(|op| op.op.writes()) {
-            let range = self.range_of(op.table, &op.key);
-            let of_op = match (Marker::of(op.table, &op.key), range) {
-                (Some(marker), _) => self.admit_marker(marker),
-                (None, Some((group, range))) => admit_write(group, range, op),
-                (None, None) => self.former_group_of(op.table).map_or(Admission::Allowed, |group| {
-                    let detail = format!(
-                        "this cell was restored, and the other cells in group {group} may have newer \
-                         rows of table {}; apply the group's document, or run \
-                         `skein group remove {group}` to use this cell alone",
-                        op.table
-                    );
-                    Admission::Soon(RequestError::Filling { detail })
-                }),
-            };
-            op.origin = range.map(|_| Origin::here(site));
-            op.fence = if of_op == Admission::Allowed { self.version } else { 0 };
-            if of_op != Admission::Allowed && !matches!(admission, Admission::Refused(_)) {
-                admission = of_op;
+            let (mut of_op, mut is_replicated) = (Admission::Allowed, false);
+            for (group, range) in self.ranges_touched_by(op) {
+                (of_op, is_replicated) = (of_op.and(admit_write(group, range, op)), true);
             }
+            if let Some(marker) = Marker::of(op.table, &op.key) {
+                of_op = self.admit_marker(marker);
+            } else if !is_replicated {
+                of_op = self.admit_unreplicated(op.range().map_or(op.table, |range| range.table));
+            }
+            op.origin = is_replicated.then(|| Origin::here(site));
+            op.fence = if of_op == Admission::Allowed { self.version } else { 0 };
+            admission = admission.and(of_op);
         }
         admission
+    }
+
+    fn admit_unreplicated(&self, table: TableId) -> Admission {
+        self.former_group_of(table).map_or(Admission::Allowed, |group| {
+            let detail = format!(
+                "this cell was restored, and the other cells in group {group} may have newer rows of table \
+                 {table}; apply the group's document, or run `skein group remove {group}` to use this cell \
+                 alone"
+            );
+            Admission::Soon(RequestError::Filling { detail })
+        })
     }
 
     fn admit_marker(&self, marker: Marker) -> Admission {
@@ -532,8 +542,8 @@ fn admit_write(group: &GeoGroup, range: &GeoRange, op: &RowOp) -> Admission {
         ))),
         _ if !range.filled => Admission::Soon(RequestError::Filling {
             detail: format!(
-                "this cell will accept writes to {} once it has fetched newer rows from another cell; \
-                 see `skein group status {}`",
+                "this cell will accept writes to {} once it has fetched newer rows from the other \
+                 cells; see `skein group status {}`",
                 range.share, group.name
             ),
         }),

@@ -650,8 +650,8 @@ impl Sequencer {
                 // The row already has this version, or one from the same transaction.
                 if time <= stored.time {
                     judged.skipped.insert(position);
+                    continue;
                 }
-                continue;
             }
             // Commit after the replicated write's origin timestamp, so that a later client write to
             // the row supersedes the replicated write in every cell.

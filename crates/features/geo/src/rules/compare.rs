@@ -38,7 +38,7 @@ pub(crate) enum CheckQuestion {
     /// Requests the number of conflicts since this timestamp.
     ConflictsSince(TxClock),
     /// Lists divergent writes and their resolution notes. `keys` applies to the part of the key
-    /// after the group name.
+    /// after the group name, and must stay within one table if the cells' table IDs differ.
     DivergentWrites { keys: KeyRange, with_values: bool },
 }
 

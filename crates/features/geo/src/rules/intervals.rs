@@ -3,6 +3,8 @@
 
 use super::messages::{Copied, Interval, PAGE_BYTES};
 use bytes::Bytes;
+use skein_api::geo::document::RANGES_MAX;
+use skein_model::limits::{BATCH_BYTES_MAX, BATCH_OPS_MAX};
 use skein_model::{TableId, TxClock};
 use std::collections::{BTreeSet, HashMap};
 use std::time::Duration;
@@ -14,7 +16,11 @@ pub(crate) const ROWS_MAX: usize = 4_000;
 /// An interval also ends at the first transaction boundary after this many bytes.
 pub(crate) const BYTES_MAX: usize = 1 << 20;
 /// The limit on the number of versions examined for one response.
-const EXAMINED_MAX: usize = 64 << 10;
+pub(crate) const EXAMINED_MAX: usize = 64 << 10;
+/// A transaction with more rows or bytes is sent in pages. Both limits admit the largest batch,
+/// with its idempotency records.
+pub(crate) const TRANSACTION_ROWS_MAX: usize = BATCH_OPS_MAX + RANGES_MAX;
+const TRANSACTION_BYTES_MAX: usize = BATCH_BYTES_MAX + PAGE_BYTES;
 /// The limit on the number of intervals in one response, which only short intervals reach.
 pub(crate) const INTERVALS_MAX: usize = 64;
 
@@ -74,6 +80,26 @@ impl ReplayBudget {
         if Self::LOST_MAX < self.lost {
             *self = ReplayBudget { lost: Duration::ZERO, skips_until: Some(now + Self::SKIPS_FOR) };
         }
+    }
+}
+
+/// Measures each transaction, given versions in origin timestamp order.
+#[derive(Default)]
+pub(crate) struct TransactionSize {
+    /// The origin timestamp and the local timestamp.
+    times: (TxClock, TxClock),
+    rows: usize,
+    bytes: usize,
+}
+
+impl TransactionSize {
+    /// Adds a version, and returns whether its transaction must be sent in pages.
+    pub(crate) fn exceeds(&mut self, row: &Copied, local: TxClock, rows_max: usize) -> bool {
+        if self.times != (row.origin.time, local) {
+            *self = TransactionSize { times: (row.origin.time, local), ..TransactionSize::default() };
+        }
+        (self.rows, self.bytes) = (self.rows + 1, self.bytes + row.bytes());
+        rows_max.clamp(1, TRANSACTION_ROWS_MAX) < self.rows || TRANSACTION_BYTES_MAX < self.bytes
     }
 }
 

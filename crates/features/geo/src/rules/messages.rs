@@ -27,6 +27,7 @@ use skein_model::{CellId, ContentType, Origin, RowOp, SiteId, TableId, Ttl, TxCl
 use skein_storage::rows::ScanRow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Read;
+use std::mem::swap;
 
 /// The protocol version, sent as the first byte of each message. It changes whenever the message
 /// layout does. A request in an unknown version gets an error in this version, which tells a later
@@ -56,8 +57,8 @@ pub trait Links: Send + Sync {
         request: Bytes,
     ) -> BoxFuture<'a, Result<Bytes, String>>;
 
-    /// An additional limit on the rows that a link asks for in one interval (batch of changes). The
-    /// simulator sets it, because its backlogs are too short to be divided otherwise.
+    /// An additional limit on the rows that a link asks for in one interval (batch of changes), and
+    /// in a transaction that is not staged. The simulator sets it, because it writes few rows.
     fn interval_rows_max(&self) -> usize {
         usize::MAX
     }
@@ -150,6 +151,29 @@ pub(crate) struct ChangesWanted {
     /// Whether an interval also ends before a transaction that overwrites one of its rows.
     #[serde(skip)]
     pub(crate) keeps_versions: bool,
+    #[serde(skip)]
+    pub(crate) paging: Paging,
+}
+
+/// How the source sends a transaction that is too large for an interval.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Paging {
+    /// The target cannot stage rows before cell version 0.10, so the ranges need a full sync.
+    #[default]
+    Unsupported,
+    /// The response ends before a transaction with more than this many rows.
+    Above(usize),
+    /// The request is for one such transaction, from this cursor on. The first cursor is empty.
+    Page(Bytes),
+}
+
+/// What follows the rows of a response. See [`Paging`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Remainder {
+    /// The transaction with this origin timestamp, which must be requested in pages.
+    Transaction(TxClock),
+    /// The page with this cursor.
+    Page(Bytes),
 }
 
 /// The response to a [`LinkRequest`].
@@ -247,7 +271,7 @@ pub(crate) enum LinkResponse {
 }
 
 /// Writes from one site, in timestamp order.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct SiteChanges {
     pub(crate) intervals: Vec<Interval>,
     /// For each range, the latest timestamp that the intervals may cover.
@@ -259,6 +283,8 @@ pub(crate) struct SiteChanges {
     /// The tables of which the intervals may omit versions.
     #[serde(skip)]
     pub(crate) skipped: BTreeSet<TableId>,
+    #[serde(skip)]
+    pub(crate) remainder: Option<Remainder>,
 }
 
 /// A site's writes up to a timestamp, keeping only the newest version of each row.
@@ -327,11 +353,28 @@ fn few_marks<'de, D: serde::Deserializer<'de>>(from: D) -> Result<Watermarks, D:
     Ok(Watermarks(few::<D, (SiteId, TxClock)>(from)?.into_iter().collect()))
 }
 
-/// A request of the current version, with [`ChangesWanted::keeps_versions`].
-type ExtendedRequest = (LinkRequest, bool);
-/// A response of the current version, with [`SourceState::unique_indexes`] and
-/// [`SiteChanges::skipped`].
-type ExtendedReply = Result<(LinkReply, UniqueIndexes, BTreeSet<TableId>), String>;
+/// A request of the current version, with the last two fields of [`ChangesWanted`].
+type ExtendedRequest = (LinkRequest, bool, Paging);
+type ExtendedReply = Result<(LinkReply, ReplyExtension), String>;
+
+/// The fields that the current version adds to [`SourceState`] and [`SiteChanges`].
+#[derive(Default, Serialize, Deserialize)]
+struct ReplyExtension {
+    unique_indexes: UniqueIndexes,
+    skipped: BTreeSet<TableId>,
+    remainder: Option<Remainder>,
+}
+
+impl ReplyExtension {
+    /// Moves the fields into a reply, or out of it.
+    fn swap(&mut self, reply: &mut LinkReply) {
+        swap(&mut self.unique_indexes, reply.state.unique_indexes.get_or_insert_default());
+        if let LinkResponse::Changes(changes) = &mut reply.answer {
+            swap(&mut self.skipped, &mut changes.skipped);
+            swap(&mut self.remainder, &mut changes.remainder);
+        }
+    }
+}
 
 impl Question {
     fn changes_wanted(&mut self) -> Option<&mut ChangesWanted> {
@@ -359,8 +402,9 @@ pub(crate) fn pack_request(version: u8, mut request: LinkRequest) -> Bytes {
     if version == PREVIOUS_VERSION {
         return pack(version, &request);
     }
-    let keeps_versions = request.question.changes_wanted().is_some_and(|it| it.keeps_versions);
-    pack(version, &(request, keeps_versions))
+    let wanted = request.question.changes_wanted();
+    let (keeps_versions, paging) = wanted.map_or_default(|it| (it.keeps_versions, it.paging.clone()));
+    pack(version, &(request, keeps_versions, paging))
 }
 
 /// Decodes a request of either protocol version.
@@ -368,9 +412,9 @@ pub(crate) fn unpack_request(bytes: &[u8], bytes_max: usize) -> Result<LinkReque
     if version_of(bytes) == PREVIOUS_VERSION {
         return unpack(bytes, bytes_max);
     }
-    let (mut request, keeps_versions): ExtendedRequest = unpack(bytes, bytes_max)?;
+    let (mut request, keeps_versions, paging): ExtendedRequest = unpack(bytes, bytes_max)?;
     if let Some(wanted) = request.question.changes_wanted() {
-        wanted.keeps_versions = keeps_versions;
+        (wanted.keeps_versions, wanted.paging) = (keeps_versions, paging);
     }
     Ok(request)
 }
@@ -381,12 +425,9 @@ pub(crate) fn pack_reply(version: u8, reply: Result<LinkReply, String>) -> Bytes
         return pack(version, &reply);
     }
     let extended: ExtendedReply = reply.map(|mut reply| {
-        let unique_indexes = reply.state.unique_indexes.take().unwrap_or_default();
-        let skipped = match &reply.answer {
-            LinkResponse::Changes(changes) => changes.skipped.clone(),
-            _ => BTreeSet::new(),
-        };
-        (reply, unique_indexes, skipped)
+        let mut extension = ReplyExtension::default();
+        extension.swap(&mut reply);
+        (reply, extension)
     });
     pack(version, &extended)
 }
@@ -396,11 +437,8 @@ pub(crate) fn unpack_reply(bytes: &[u8], bytes_max: usize) -> Result<Result<Link
     if version_of(bytes) == PREVIOUS_VERSION {
         return unpack(bytes, bytes_max);
     }
-    Ok(unpack::<ExtendedReply>(bytes, bytes_max)?.map(|(mut reply, unique_indexes, skipped)| {
-        reply.state.unique_indexes = Some(unique_indexes);
-        if let LinkResponse::Changes(changes) = &mut reply.answer {
-            changes.skipped = skipped;
-        }
+    Ok(unpack::<ExtendedReply>(bytes, bytes_max)?.map(|(mut reply, mut extension)| {
+        extension.swap(&mut reply);
         reply
     }))
 }

@@ -17,6 +17,20 @@ pub(crate) fn is_joining(group: &GeoGroup, range: &GeoRange, site: SiteId, marks
         && !range.is_restored()
 }
 
+/// Whether `source` is a range's writer that has rejoined, and has not finished its first sync. A
+/// replica with the watermarks `own` could not tell which rows it has deleted meanwhile.
+pub(crate) fn is_rejoining(
+    range: &GeoRange,
+    position: usize,
+    source: &str,
+    own: &Watermarks,
+    state: &SourceState,
+) -> bool {
+    range.epochs.as_ref().is_some_and(|epochs| epochs.last_open() == source)
+        && (TxClock(1)..state.indexed_after[position]).contains(&own.of(state.site))
+        && !has_first_copy(state.site, &state.marks[position])
+}
+
 /// The timestamp up to which watermarks cover the writes of a range's only writer. Zero if all
 /// cells write.
 pub(crate) fn reached_writer(group: &GeoGroup, range: &GeoRange, marks: &Watermarks) -> TxClock {

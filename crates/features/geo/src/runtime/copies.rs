@@ -30,15 +30,18 @@ const LOOK: std::ops::Range<Duration> = Duration::from_millis(3)..Duration::from
 #[derive(Debug, Clone)]
 pub struct CopiesPlan {
     group: Arc<GeoGroup>,
-    rows: Vec<(TableId, Bytes)>,
+    /// The written rows, as a table and a key range within one replicated range.
+    rows: Vec<(TableId, KeyRange)>,
     wanted: CopiesWanted,
 }
 
 impl CopiesPlan {
     /// The positions of the written ranges; `None` if a row has left the group.
     fn positions(&self, group: &GeoGroup) -> Option<Vec<usize>> {
-        let positions = self.rows.iter().map(|(table, key)| group.position(*table, key));
-        Some(positions.collect::<Option<BTreeSet<usize>>>()?.into_iter().collect())
+        let position = |(table, keys): &(TableId, KeyRange)| {
+            group.position(*table, &keys.start).filter(|it| group.ranges[*it].share.keys.covers(keys))
+        };
+        Some(self.rows.iter().map(position).collect::<Option<BTreeSet<usize>>>()?.into_iter().collect())
     }
 }
 
@@ -49,23 +52,34 @@ impl Geo {
         let state = self.state();
         let (mut found, mut rows) = (None::<&Arc<GeoGroup>>, Vec::new());
         for op in ops.iter().filter(|op| op.op.writes()) {
-            let Some((group, _)) = state.geo.range_of(op.table, &op.key) else {
-                let table =
-                    state.schema.name_of(op.table).map_or_else(|| op.table.to_string(), str::to_owned);
-                return Err(GeoError::Refused(format!(
-                    "The row \"{}\" of table {table} is not in a replication group, so it is not copied \
-                     to other cells. Write it without the Copies header",
-                    op.key.escape_ascii(),
-                )));
+            let (table, keys) = match op.range() {
+                Some(range) => (range.table, range.keys),
+                None => (
+                    op.table,
+                    KeyRange { start: op.key.clone(), end: Some([&op.key[..], &[0]].concat().into()) },
+                ),
             };
-            if let Some(other) = found.replace(group).filter(|other| other.id != group.id) {
-                return Err(GeoError::Refused(format!(
-                    "The Copies header applies to one group, but the rows are in {} and {}; write a \
-                     separate batch for each group",
-                    other.name, group.name
-                )));
+            // The first key that is not known to be replicated.
+            let mut rest = Some(keys.start.clone());
+            while let Some(key) = rest.filter(|key| keys.contains(key)) {
+                let Some((group, range)) = state.geo.range_of(table, &key) else {
+                    let table = state.schema.name_of(table).map_or_else(|| table.to_string(), str::to_owned);
+                    return Err(GeoError::Refused(format!(
+                        "The row \"{}\" of table {table} is not in a replication group, so it is not copied \
+                         to other cells. Write it without the Copies header",
+                        key.escape_ascii(),
+                    )));
+                };
+                if let Some(other) = found.replace(group).filter(|other| other.id != group.id) {
+                    return Err(GeoError::Refused(format!(
+                        "The Copies header applies to one group, but the rows are in {} and {}; write a \
+                         separate batch for each group",
+                        other.name, group.name
+                    )));
+                }
+                rows.extend(range.share.keys.intersection(&keys).map(|keys| (table, keys)));
+                rest = range.share.keys.end.clone();
             }
-            rows.push((op.table, op.key.clone()));
         }
         let group = found.ok_or_else(|| {
             GeoError::Refused("The Copies header requires at least one row to be written".into())

@@ -58,6 +58,8 @@ struct FullSync<'a> {
     foreign: ForeignRows,
     /// The writes that this cell has already applied to the range.
     have: Coverage,
+    /// The writes that this writer had before it [rejoined](super::rejoining).
+    had: Vec<(KeyRange, Coverage)>,
     own_stale: StaleRows,
     source_stale: StaleRows,
     /// The operations buffered for the next transaction, and their total size.
@@ -99,6 +101,11 @@ impl GeoLink<'_> {
         if is_other_turn && !recovers || is_joining && lacks_writers_rows {
             self.run.end_full_sync(self.source, position);
             return Ok(None);
+        }
+        if !recovers && cleans.is_none() && replicas::is_rejoining(range, position, self.source, &have, state)
+        {
+            let why = format!("waiting for the writer of {} to compare its rows with a replica", range.share);
+            return Err(GeoError::link(self.source, why));
         }
         let is_anti_entropy_due = (progress.0.get(&state.site))
             .is_some_and(|it| it.of(range.id).is_anti_entropy_due(&state.marks[position]));
@@ -198,6 +205,7 @@ impl GeoLink<'_> {
             own_stale: self.own_stale(group, position, &have.marks, state),
             source_stale: self.source_stale(group, position, &full_sync, state).await?,
             have,
+            had: self.cell.formerly_held(group, range).await?,
             ops: Vec::new(),
             bytes: 0,
             lacking: Vec::new(),
@@ -591,6 +599,7 @@ impl FullSync<'_> {
                     self.take(full_sync, key, their, own).await?
                 }
                 (SyncAction::Take, ..) if their_head.is_some_and(|it| self.foreign.contain(it.origin)) => {}
+                (SyncAction::Take, ..) if their_head.is_some_and(|it| self.has_had(&key, it.origin)) => {}
                 (SyncAction::Take, None, _) if self.source_stale.contain(their_head) => {
                     return self.reject(self.describe_stale(self.link.source, &self.group.me)).await;
                 }
@@ -626,6 +635,10 @@ impl FullSync<'_> {
         self.flush(true).await?;
         full_sync.next = next;
         Ok(())
+    }
+
+    fn has_had(&self, key: &[u8], write: Origin) -> bool {
+        self.had.iter().any(|(keys, coverage)| keys.contains(key) && coverage.covers(write))
     }
 
     /// Whether taking this version may leave out earlier ones. Where all cells write, the rows of a

@@ -1,11 +1,14 @@
 //! Pull-based asynchronous replication: fetches changes from one other cell and applies them.
 
+use super::large_transactions::LargeTransaction;
 use super::progress::{Arrived, ProgressKey, SiteProgress};
 use super::runner::GeoRun;
 use super::{Geo, GeoError, history_gaps};
 use crate::rules::coverage::{Gaps, SeenHistory};
 use crate::rules::intervals::{IntervalLength, ReplayBudget};
-use crate::rules::messages::{ChangesWanted, Copied, LinkResponse, Question, SiteChanges, SourceState};
+use crate::rules::messages::{
+    ChangesWanted, Copied, LinkResponse, Paging, Question, Remainder, SiteChanges, SourceState,
+};
 use futures_util::future::{OptionFuture, join};
 use metrics::counter;
 use skein_catalog::geo::group::{GeoGroup, GeoRange};
@@ -13,7 +16,7 @@ use skein_catalog::geo::watermarks::Watermarks;
 use skein_cell::step_deadline;
 use skein_cohort::RequestError;
 use skein_model::planted::{self, Bug};
-use skein_model::{Expect, Precedes, RowOp, SiteId, TxClock};
+use skein_model::{CellVersion, Expect, Origin, Precedes, RowOp, SiteId, TxClock};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tokio::time::{Instant, sleep, sleep_until};
@@ -27,7 +30,7 @@ const ROUND_MIN: Duration = Duration::from_millis(20);
 pub(super) const TURN: Duration = Duration::from_secs(1);
 /// Replaces [`TURN`] while a link has nothing to do but catch up. Each turn starts with a fetch
 /// during which nothing is applied, so longer turns leave the target idle less often.
-const CATCH_UP_TURN: Duration = Duration::from_secs(3);
+pub(super) const CATCH_UP_TURN: Duration = Duration::from_secs(3);
 /// The retry delay after a failure.
 const RETRY: Duration = Duration::from_millis(500);
 /// The bounds of the request timeout, which grows on a slow network.
@@ -54,6 +57,18 @@ struct LinkMemory {
     /// The interval length for each site's writes.
     lengths: BTreeMap<SiteId, IntervalLength>,
     replay: ReplayBudget,
+    /// The sites whose next transaction has proved too large to be applied at once.
+    too_large: BTreeSet<SiteId>,
+    /// For each site, the transaction that is being staged.
+    staged: BTreeMap<SiteId, Option<LargeTransaction>>,
+}
+
+/// How a request wants the writes to be divided. See [`ChangesWanted`].
+#[derive(Clone)]
+pub(super) struct ResponseShape {
+    pub(super) length: IntervalLength,
+    pub(super) keeps_versions: bool,
+    pub(super) paging: Paging,
 }
 
 impl Geo {
@@ -66,7 +81,7 @@ impl Geo {
 /// Whether a turn that has lasted for `elapsed` includes another response after `changes`.
 fn continues_turn(changes: &SiteChanges, elapsed: Duration, only_pulls: bool) -> bool {
     let turn = if only_pulls && changes.too_old.is_empty() { CATCH_UP_TURN } else { TURN };
-    changes.more && elapsed < turn
+    changes.more && changes.remainder.is_none() && elapsed < turn
 }
 
 impl GeoLink<'_> {
@@ -207,7 +222,7 @@ impl GeoLink<'_> {
     }
 
     /// For each range, the timestamp after which this cell needs a site's writes.
-    fn after(&self, group: &GeoGroup, progress: &SiteProgress) -> Vec<TxClock> {
+    pub(super) fn after(&self, group: &GeoGroup, progress: &SiteProgress) -> Vec<TxClock> {
         // A range that contains divergent writes is not replicated until its full sync has run,
         // because a valid write could lose a conflict against a divergent write.
         let after = |it: &GeoRange| {
@@ -216,14 +231,14 @@ impl GeoLink<'_> {
         group.ranges.iter().map(after).collect()
     }
 
-    async fn fetch(
+    pub(super) async fn fetch(
         &self,
         group: &GeoGroup,
         (site, last_write): (SiteId, TxClock),
         after: Vec<TxClock>,
         until: TxClock,
         waits: bool,
-        (length, keeps_versions): (IntervalLength, bool),
+        ResponseShape { length, keeps_versions, paging }: ResponseShape,
     ) -> Result<(SourceState, SiteChanges), GeoError> {
         let mut divergent_writes = Vec::new();
         for (position, range) in group.ranges.iter().enumerate() {
@@ -240,6 +255,7 @@ impl GeoLink<'_> {
             waits,
             interval_rows: length.0.min(self.cell.links.interval_rows_max()),
             keeps_versions,
+            paging,
         };
         let (until, ranges) = (wanted.until, group.ranges.len());
         let is_sound = |it: &SiteChanges| {
@@ -288,10 +304,16 @@ impl GeoLink<'_> {
         let mut progress: SiteProgress = self.cell.progress_row(group, ProgressKey::Site(site), None).await?;
         // The length changes only between turns, so that it applies to every response in a turn.
         let next_length = memory.lengths.entry(site).or_default();
-        let (after, shape) =
-            (self.after(group, &progress), (*next_length, memory.replay.keeps_versions(Instant::now())));
+        let rows_max = if memory.too_large.contains(&site) { 1 } else { self.cell.links.interval_rows_max() };
+        let can_stage = self.cell.state().has(CellVersion::V0_10);
+        let shape = ResponseShape {
+            length: *next_length,
+            keeps_versions: memory.replay.keeps_versions(Instant::now()),
+            paging: if can_stage { Paging::Above(rows_max) } else { Paging::Unsupported },
+        };
+        let (last_write, after) = (progress.seen().last_write, self.after(group, &progress));
         let (mut state, mut changes) =
-            self.fetch(group, (site, progress.seen().last_write), after, until, waits, shape).await?;
+            self.fetch(group, (site, last_write), after, until, waits, shape.clone()).await?;
         let began = Instant::now();
         loop {
             if state.is_rolled_back {
@@ -312,13 +334,20 @@ impl GeoLink<'_> {
             let is_current = self.cell.group(&group.name).is_ok_and(|it| *it == *group);
             // Prefetch the next response while this one is being applied.
             let next = continues_turn(&changes, began.elapsed(), only_pulls && is_current)
-                .then(|| self.fetch(group, (site, last_write), after, until, false, shape));
+                .then(|| self.fetch(group, (site, last_write), after, until, false, shape.clone()));
             let (ends, applying) =
                 (Vec::from_iter(changes.intervals.iter().map(|it| it.end)), Instant::now());
-            let applied =
-                join(self.apply(group, site, &state, &mut progress, changes), OptionFuture::from(next)).await;
+            let remainder = changes.remainder.take();
+            let applied = self.apply(group, site, &state, &mut progress, (changes, Vec::new()));
+            let mut applied = join(applied, OptionFuture::from(next)).await;
             if applied.0.is_ok() {
                 memory.replay.record(&ends, applying.elapsed(), Instant::now());
+                if let Some(Remainder::Transaction(time)) = remainder {
+                    let (origin, staged) = (Origin { time, site }, memory.staged.entry(site).or_default());
+                    let pull =
+                        self.pull_large_transaction(group, origin, (&state, &limits), &mut progress, staged);
+                    applied.0 = Box::pin(pull).await;
+                }
             }
             match applied {
                 (Err(GeoError::Rows(RequestError::Gone { oldest })), _) => {
@@ -330,13 +359,19 @@ impl GeoLink<'_> {
                     memory.beyond_retention.extend(behind.map(|(position, _)| position));
                     return Ok((state, too_old));
                 }
-                (Err(error), _) if error.is_too_large() && next_length.shrink(longest) => {
+                (Err(error), _)
+                    if error.is_too_large()
+                        && (next_length.shrink(longest) || can_stage && memory.too_large.insert(site)) =>
+                {
                     memory.is_busy = true;
                     return Ok((state, too_old));
                 }
                 (Err(error), _) => return Err(error),
                 (Ok(()), Some(next)) => (state, changes) = next?,
                 (Ok(()), None) => {
+                    if memory.staged.get(&site).is_none_or(Option::is_none) {
+                        memory.too_large.remove(&site);
+                    }
                     next_length.grow();
                     return Ok((state, too_old));
                 }
@@ -344,14 +379,15 @@ impl GeoLink<'_> {
         }
     }
 
-    /// Applies each interval, together with its watermarks, as one transaction.
-    async fn apply(
+    /// Applies each interval, together with its watermarks, as one transaction. The first one also
+    /// includes the operations that apply `staged` writes.
+    pub(super) async fn apply(
         &self,
         group: &GeoGroup,
         site: SiteId,
         state: &SourceState,
         progress: &mut SiteProgress,
-        changes: SiteChanges,
+        (changes, mut staged): (SiteChanges, Vec<RowOp>),
     ) -> Result<(), GeoError> {
         let (is_direct, is_rolled_back) =
             (site == state.site, self.cell.group(&group.name)?.rollback.is_some());
@@ -362,7 +398,9 @@ impl GeoLink<'_> {
         for interval in changes.intervals {
             let (mut reached, mut seen) =
                 (progress.clone(), self.seen_with(group, site, progress, state, reported)?);
-            let times = interval.rows.iter().filter(|_| is_direct).map(|row| row.origin.time);
+            let origins =
+                interval.rows.iter().map(|row| row.origin).chain(staged.iter().filter_map(|op| op.origin));
+            let times = origins.filter(|_| is_direct).map(|origin| origin.time);
             seen.last_write = times.fold(seen.last_write, TxClock::max);
             for (position, range) in group.ranges.iter().enumerate() {
                 let mut arrived = progress.of(range.id);
@@ -388,6 +426,8 @@ impl GeoLink<'_> {
                 }
                 ops.push(self.copy_op(group, range, row, reached.of(range.id).watermark, true)?);
             }
+            written.extend(staged.iter().filter_map(|op| Some(op.range()?.table)));
+            ops.append(&mut staged);
             ops.extend(
                 written.intersection(&changes.skipped).map(|table| history_gaps::record(group, *table)),
             );
@@ -472,13 +512,7 @@ mod tests {
 
     #[test]
     fn a_turn_is_extended_only_for_a_backlog_without_other_work() {
-        let changes = |more, too_old| SiteChanges {
-            intervals: Vec::new(),
-            limits: Vec::new(),
-            too_old,
-            more,
-            skipped: BTreeSet::new(),
-        };
+        let changes = |more, too_old| SiteChanges { too_old, more, ..SiteChanges::default() };
         let backlog = changes(true, Vec::new());
         assert!(continues_turn(&backlog, Duration::ZERO, false));
         assert!(continues_turn(&backlog, TURN, true));

@@ -22,12 +22,14 @@ use skein_cell::codec::to_value;
 use skein_cell::{ScanRequest, codec, step_deadline};
 use skein_cohort::RequestError;
 use skein_model::system_tables::{CONFLICTS, DIVERGENT_WRITES};
-use skein_model::{Conflict, KeyRange, Refusal, RowOp, Ttl, TxClock, WriteOp};
+use skein_model::{Conflict, KeyRange, Refusal, RowOp, TableId, Ttl, TxClock, WriteOp};
 use skein_values::LargeRow;
 use std::collections::BTreeMap;
 
 /// How many rows of a system table one cell examines for a page.
 const PAGE_ROWS: usize = 1_000;
+/// How many tables' divergent writes are requested concurrently.
+const TABLES_AT_ONCE: usize = 8;
 /// The TTL of a resolution note. It is longer than the TTL of the divergent write, because another
 /// cell may record that write much later.
 const NOTES_KEPT: Ttl = Ttl::fixed(2 * DIVERGENT_WRITES_KEPT.seconds);
@@ -231,7 +233,16 @@ impl Geo {
         question: CheckQuestion,
         content: fn(CheckResponse) -> Option<T>,
     ) -> (Vec<T>, SilentCells) {
-        let others: Vec<&String> = group.others().collect();
+        self.ask_each(group, group.others().collect(), question, content).await
+    }
+
+    async fn ask_each<T>(
+        &self,
+        group: &GeoGroup,
+        others: Vec<&String>,
+        question: CheckQuestion,
+        content: fn(CheckResponse) -> Option<T>,
+    ) -> (Vec<T>, SilentCells) {
         let replies = join_all(others.iter().map(|cell| self.ask_other(group, cell, &question))).await;
         let (mut answers, mut missing) = (Vec::new(), SilentCells::new());
         for (cell, reply) in others.into_iter().zip(replies) {
@@ -318,8 +329,27 @@ impl Geo {
     ) -> Result<(ListPage<DivergentWriteEntry>, SilentCells), GeoError> {
         let own = self.own_divergent_writes(group, &keys, with_values).await?;
         let page = |answer| if let CheckResponse::DivergentWrites(page) = answer { Some(page) } else { None };
-        let (mut pages, missing) =
-            self.ask_others(group, CheckQuestion::DivergentWrites { keys, with_values }, page).await;
+        // Ask for each table separately, because other cells may sort the tables differently.
+        let of_table = |table: TableId| KeyRange::of_prefix(&table.0.to_be_bytes()).intersection(&keys);
+        let parts = Vec::from_iter(group.tables().into_iter().filter_map(of_table));
+        let (mut pages, mut missing) = (Vec::new(), SilentCells::new());
+        for parts in parts.chunks(TABLES_AT_ONCE) {
+            let entries: usize =
+                pages.iter().map(|it: &ListPage<DivergentWriteEntry>| it.entries.len()).sum();
+            if PAGE_ROWS <= entries {
+                pages.push(ListPage { entries: Vec::new(), next: Some(parts[0].start.clone()) });
+                break;
+            }
+            let others = Vec::from_iter(group.others().filter(|cell| !missing.contains_key(*cell)));
+            let ask = |keys: &KeyRange| {
+                let question = CheckQuestion::DivergentWrites { keys: keys.clone(), with_values };
+                self.ask_each(group, others.clone(), question, page)
+            };
+            for (found, silent) in join_all(Vec::from_iter(parts.iter().map(ask))).await {
+                pages.extend(found);
+                missing.extend(silent);
+            }
+        }
         pages.push(own);
         Ok((ListPage::join(pages), missing))
     }

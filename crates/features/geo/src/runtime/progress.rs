@@ -47,6 +47,9 @@ pub(super) enum ProgressKey {
     /// The row's timestamp is when this cell last finished
     /// [joining](crate::rules::replicas::is_joining) a range of the table.
     Joined(TableId),
+    /// What this cell had in the table when it [left](super::rejoining) a group of this name. The
+    /// row outlives the group, so its key has zero as the group's ID.
+    Left(TableId),
 }
 
 impl ProgressKey {
@@ -63,8 +66,10 @@ impl ProgressKey {
             ProgressKey::Records(range) => [7, range],
             ProgressKey::Gap(table) => [8, table.0],
             ProgressKey::Joined(table) => [9, table.0],
+            ProgressKey::Left(table) => [10, table.0],
         };
-        place(GEO_PROGRESS, [group.id, kind, number].map(u64::to_be_bytes).concat(), group.hash())
+        let id = if matches!(self, ProgressKey::Left(_)) { 0 } else { group.id };
+        place(GEO_PROGRESS, [id, kind, number].map(u64::to_be_bytes).concat(), group.hash())
     }
 
     /// The operation that unconditionally writes or deletes the row.

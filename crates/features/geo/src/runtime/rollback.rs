@@ -373,6 +373,7 @@ mod tests {
                 waits: false,
                 interval_rows: 1,
                 keeps_versions: true,
+                paging: Default::default(),
             };
             let (layout, question) = (digest(&group.layout()), Question::Changes(wanted));
             let request = LinkRequest { from: CellId(2), to: CellId(1), layout, known: [0; 2], question };

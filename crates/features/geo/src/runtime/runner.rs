@@ -301,7 +301,7 @@ impl GeoRun {
             if !range.filled
                 && match writer == group.me {
                     true => {
-                        group.may_open(range, &marks) && self.has_all_unique_keys(&group, position, &marks)
+                        group.may_open(range, &marks) && self.has_all_former_writes(&group, position, &marks)
                     }
                     false => !progress.is_torn(&group, range, full_sync.as_ref()),
                 }
@@ -324,16 +324,17 @@ impl GeoRun {
         Ok(())
     }
 
-    /// Whether a restored writer can check the range's unique indexes, if it has any. Every other
-    /// cell must have reported that it has no more of the original cell's writes.
-    fn has_all_unique_keys(&self, group: &GeoGroup, position: usize, marks: &Watermarks) -> bool {
+    /// Whether a restored cell may write a range again. If it is the only writer, every other cell
+    /// must have reported that it has no more of the original cell's writes. A condition or a
+    /// unique index would otherwise be checked without them.
+    fn has_all_former_writes(&self, group: &GeoGroup, position: usize, marks: &Watermarks) -> bool {
         let former =
             || group.sites.iter().filter(|(site, cell)| **cell == group.me && **site != self.home.site);
         let has_no_more = |state: &SourceState| {
             let theirs = state.marks.get(position);
             theirs.is_some_and(|theirs| former().all(|(site, _)| theirs.of(*site) <= marks.of(*site)))
         };
-        self.cell.unique_fields(group.ranges[position].share.table).is_empty()
+        group.ranges[position].epochs.is_none()
             || locked(&self.links).values().all(|it| it.state.as_ref().is_some_and(has_no_more))
     }
 

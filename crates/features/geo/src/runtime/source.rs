@@ -6,17 +6,18 @@ use super::records::without_records;
 use super::{Geo, GeoError, copied_scan};
 use crate::rules::compare::{CheckQuestion, CheckResponse};
 use crate::rules::coverage::SeenHistory;
-use crate::rules::intervals::IntervalBuilder;
+use crate::rules::intervals::{EXAMINED_MAX, IntervalBuilder, ROWS_MAX, TransactionSize};
 use crate::rules::messages::{
-    ChangesWanted, Copied, LinkReply, LinkRequest, LinkResponse, PAGE_BYTES, QUESTION_BYTES_MAX, Question,
-    SiteChanges, SourceState, pack_reply, unpack_request, version_of,
+    ChangesWanted, Copied, Interval, LinkReply, LinkRequest, LinkResponse, PAGE_BYTES, Paging,
+    QUESTION_BYTES_MAX, Question, Remainder, SiteChanges, SourceState, pack_reply, unpack_request,
+    version_of,
 };
 use crate::rules::replicas::is_joining;
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, select_all, try_join_all};
 use skein_catalog::geo::group::{GeoGroup, GeoRange, digest};
 use skein_catalog::geo::watermarks::Watermarks;
-use skein_cell::{ScanRequest, ScanWindow, step_deadline};
+use skein_cell::{Scan, ScanRequest, ScanWindow, step_deadline};
 use skein_cohort::RequestError;
 use skein_model::planted::{self, Bug};
 use skein_model::system_tables::ORIGINS;
@@ -47,6 +48,14 @@ pub(super) struct GeoCut {
     pub(super) group: Arc<GeoGroup>,
     pub(super) progress: GeoProgress,
     pub(super) state: SourceState,
+}
+
+/// Why the requested writes cannot be sent as intervals.
+enum Obstacle {
+    /// A version in the range at this position is no longer retained.
+    Discarded(usize),
+    /// The transaction with this origin timestamp is too large. It writes the range at the position.
+    Large(TxClock, usize),
 }
 
 impl Geo {
@@ -261,7 +270,7 @@ impl Geo {
                 None => range.indexed_after.unwrap_or(TxClock::MAX),
             })
             .collect();
-        let mut too_old = Vec::new();
+        let (mut too_old, mut large) = (Vec::new(), None::<TxClock>);
         loop {
             for position in 0..limits.len() {
                 if after[position] < limits[position].min(floors[position]) {
@@ -269,18 +278,33 @@ impl Geo {
                     limits[position] = TxClock::ZERO;
                 }
             }
-            match self.intervals(now, wanted, &limits).await {
+            let before = large.map_or(TxClock::MAX, TxClock::prev);
+            let ends = Vec::from_iter(limits.iter().map(|limit| before.min(*limit)));
+            let read = match &wanted.paging {
+                Paging::Page(from) => self.page_of_transaction(now, wanted, &ends, from).await,
+                _ => self.intervals(now, wanted, &ends).await,
+            };
+            match read {
                 Ok(Ok(mut changes)) => {
+                    if let Some(time) = large.filter(|_| !changes.more) {
+                        (changes.remainder, changes.more) = (Some(Remainder::Transaction(time)), true);
+                    }
                     if site != now.state.site {
                         self.add_own_gaps(group, after, &mut changes).await?;
                     }
                     let times = changes.intervals.iter().flat_map(|it| &it.rows).map(|row| row.origin.time);
                     times.max().filter(|_| site == now.state.site).inspect(|time| self.history.add(*time));
-                    return Ok(SiteChanges { too_old, ..changes });
+                    return Ok(SiteChanges { limits, too_old, ..changes });
                 }
-                Ok(Err(position)) => floors[position] = TxClock::MAX,
+                Ok(Err(Obstacle::Large(time, _))) if wanted.paging != Paging::Unsupported => {
+                    large = Some(time)
+                }
+                Ok(Err(Obstacle::Discarded(position) | Obstacle::Large(_, position))) => {
+                    (floors[position], large) = (TxClock::MAX, None);
+                }
                 Err(RequestError::Gone { oldest }) if floors.iter().any(|floor| *floor < oldest) => {
                     floors.iter_mut().for_each(|floor| *floor = oldest.max(*floor));
+                    large = None;
                 }
                 Err(error) => return Err(error.into()),
             }
@@ -306,63 +330,104 @@ impl Geo {
         Ok(())
     }
 
-    /// Reads the requested writes up to each range's limit. The inner error is the position of a
-    /// range in which a version is no longer retained.
+    /// Starts to scan the origin index for the requested writes, at the key `from` or later. Also
+    /// returns the timestamp at which the scan ends. `None` if no range wants any write.
+    async fn scan_origins(
+        &self,
+        now: &GeoCut,
+        wanted: &ChangesWanted,
+        limits: &[TxClock],
+        from: &Bytes,
+    ) -> Result<Option<(Scan, TxClock)>, RequestError> {
+        let spans =
+            wanted.after.iter().copied().zip(limits.iter().copied()).filter(|(after, limit)| after < limit);
+        let Some((since, end)) = spans.reduce(|a, b| (a.0.min(b.0), a.1.max(b.1))) else { return Ok(None) };
+        let [first, last] = [since, end].map(|time| IndexEntry::first_after(wanted.site, time));
+        let window = ScanWindow { pick: Pick::Between, since, until: Some(now.state.cut) };
+        let first = from.clone().clamp(first, last.clone());
+        let request =
+            ScanRequest { window, keys_only: false, ..ScanRequest::keys(ORIGINS, first, Some(last)) };
+        Ok(Some((self.scan(request, step_deadline()).await?, end)))
+    }
+
+    /// Reads the requested writes up to each range's limit.
     async fn intervals(
         &self,
         now: &GeoCut,
         wanted: &ChangesWanted,
         limits: &[TxClock],
-    ) -> Result<Result<SiteChanges, usize>, RequestError> {
-        let changes = |(intervals, skipped), more| SiteChanges {
-            intervals,
-            limits: limits.to_vec(),
-            too_old: Vec::new(),
-            more,
-            skipped,
+    ) -> Result<Result<SiteChanges, Obstacle>, RequestError> {
+        let changes =
+            |(intervals, skipped), more| SiteChanges { intervals, more, skipped, ..SiteChanges::default() };
+        let Some((mut scan, end)) = self.scan_origins(now, wanted, limits, &Bytes::new()).await? else {
+            return Ok(Ok(SiteChanges::default()));
         };
-        let spans =
-            wanted.after.iter().copied().zip(limits.iter().copied()).filter(|(after, limit)| after < limit);
-        let Some((since, end)) = spans.reduce(|a, b| (a.0.min(b.0), a.1.max(b.1))) else {
-            return Ok(Ok(changes((Vec::new(), BTreeSet::new()), false)));
-        };
-        let [first, last] = [since, end].map(|time| IndexEntry::first_after(wanted.site, time));
-        let window = ScanWindow { pick: Pick::Between, since, until: Some(now.state.cut) };
-        let request =
-            ScanRequest { window, keys_only: false, ..ScanRequest::keys(ORIGINS, first, Some(last)) };
-        let (mut scan, mut builder, home) = (
-            self.scan(request, step_deadline()).await?,
-            IntervalBuilder::new(wanted.interval_rows, wanted.keeps_versions),
-            self.home(),
-        );
+        let (mut builder, home) =
+            (IntervalBuilder::new(wanted.interval_rows, wanted.keeps_versions), self.home());
+        let mut size = TransactionSize::default();
+        let rows_max = if let Paging::Above(rows) = wanted.paging { rows } else { usize::MAX };
         while let rows = scan.next(usize::MAX, CHUNK_BYTES).await?
             && !rows.is_empty()
         {
             for row in rows {
-                let Some(IndexEntry { origin, time, table, key }) = IndexEntry::decode(&row.key) else {
-                    continue;
-                };
+                let Some(entry) = IndexEntry::decode(&row.key) else { continue };
+                let IndexEntry { origin, time, table, key } = entry;
                 if !builder.advance(origin.time, time) {
                     return Ok(Ok(changes(builder.finish(None), true)));
                 }
-                let Some(position) = now.group.position(table, key) else { continue };
-                let within = |after, until| after < origin.time && origin.time <= until;
-                let earlier =
-                    wanted.divergent_writes.partition_point(|it| (it.0, it.1) < (position, origin.time));
-                let is_divergent = wanted.divergent_writes[..earlier]
-                    .last()
-                    .is_some_and(|it| it.0 == position && within(it.1, it.2));
-                if !within(wanted.after[position], limits[position]) || is_divergent {
-                    continue;
-                }
+                let Some(position) = wanted_range(&now.group, wanted, limits, entry) else { continue };
                 if row.time == TxClock::ZERO {
-                    return Ok(Err(position));
+                    return Ok(Err(Obstacle::Discarded(position)));
                 }
                 let key = row.key.slice_ref(key);
-                builder.add(Copied::of(home, table, ScanRow { key, ..row }));
+                let row = Copied::of(home, table, ScanRow { key, ..row });
+                if size.exceeds(&row, time, rows_max) {
+                    return Ok(Err(Obstacle::Large(origin.time, position)));
+                }
+                builder.add(row);
             }
         }
         Ok(Ok(changes(builder.finish(Some(end)), false)))
+    }
+
+    /// Reads a [page](Paging::Page) of the requested writes. The cursor is a key in the index.
+    async fn page_of_transaction(
+        &self,
+        now: &GeoCut,
+        wanted: &ChangesWanted,
+        limits: &[TxClock],
+        from: &Bytes,
+    ) -> Result<Result<SiteChanges, Obstacle>, RequestError> {
+        let Some((mut scan, end)) = self.scan_origins(now, wanted, limits, from).await? else {
+            return Ok(Ok(SiteChanges::default()));
+        };
+        let (mut rows, mut bytes, mut examined, home) = (Vec::new(), 0, 0, self.home());
+        let page = |rows, remainder| SiteChanges {
+            intervals: vec![Interval { rows, end }],
+            remainder,
+            ..SiteChanges::default()
+        };
+        while let chunk = scan.next(usize::MAX, CHUNK_BYTES).await?
+            && !chunk.is_empty()
+        {
+            for row in chunk {
+                let is_full = wanted.interval_rows.clamp(1, ROWS_MAX) <= rows.len() || PAGE_BYTES <= bytes;
+                if is_full || EXAMINED_MAX <= examined {
+                    return Ok(Ok(page(rows, Some(Remainder::Page(row.key)))));
+                }
+                examined += 1;
+                let Some(entry) = IndexEntry::decode(&row.key) else { continue };
+                let Some(position) = wanted_range(&now.group, wanted, limits, entry) else { continue };
+                if row.time == TxClock::ZERO {
+                    return Ok(Err(Obstacle::Discarded(position)));
+                }
+                let (table, key) = (entry.table, row.key.slice_ref(entry.key));
+                let row = Copied::of(home, table, ScanRow { key, ..row });
+                bytes += row.bytes();
+                rows.push(row);
+            }
+        }
+        Ok(Ok(page(rows, None)))
     }
 
     async fn page_of(
@@ -433,6 +498,21 @@ impl Geo {
             .await?;
         Ok(scan.next(1, CHUNK_BYTES).await?.pop().map(|row| Copied::of(self.home(), table, row)))
     }
+}
+
+/// The position of a version's range, if the request asks for the version.
+fn wanted_range(
+    group: &GeoGroup,
+    wanted: &ChangesWanted,
+    limits: &[TxClock],
+    IndexEntry { origin, table, key, .. }: IndexEntry<'_>,
+) -> Option<usize> {
+    let position = group.position(table, key)?;
+    let within = |after, until| after < origin.time && origin.time <= until;
+    let earlier = wanted.divergent_writes.partition_point(|it| (it.0, it.1) < (position, origin.time));
+    let is_divergent =
+        wanted.divergent_writes[..earlier].last().is_some_and(|it| it.0 == position && within(it.1, it.2));
+    (within(wanted.after[position], limits[position]) && !is_divergent).then_some(position)
 }
 
 pub(super) fn malformed() -> GeoError {

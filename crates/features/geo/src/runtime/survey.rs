@@ -3,12 +3,12 @@
 
 use super::source::{CHUNK_BYTES, LEADS_ELSEWHERE};
 use super::{Geo, GeoError};
-use crate::rules::messages::{LinkReply, LinkRequest, LinkResponse, Question};
+use crate::rules::messages::{LinkReply, LinkResponse, Question};
 use crate::rules::replicas::is_joining;
 use futures_util::future::{BoxFuture, join, join_all};
 use skein_api::geo::document::{GeoDocument, GeoMember, Share};
 use skein_api::geo::survey::{CellRoutes, CohortRoute, GeoPlan, MemberPlan, RangePlan};
-use skein_catalog::geo::group::{GeoGroup, digest};
+use skein_catalog::geo::group::GeoGroup;
 use skein_catalog::geo::state::GeoChange;
 use skein_catalog::geo::watermarks::Watermarks;
 use skein_catalog::{CatalogError, Refusal};
@@ -114,19 +114,10 @@ impl Geo {
     /// Checks whether another cell's layout matches the planned group. Fails on problems that
     /// applying a document would not fix.
     async fn probe_member(&self, group: &GeoGroup, cell: &str, member: &GeoMember) -> Result<bool, String> {
-        let (layout, question) = (group.layout(), Question::State);
-        let request = LinkRequest {
-            from: self.cell(),
-            to: member.cell,
-            layout: digest(&layout),
-            known: [0; 2],
-            question,
-        };
-        let reply = timeout(RESPONSE_WITHIN, self.exchange(&group.name, cell, member, request)).await;
+        let reply = self.exchange_translated(group, (cell, member), Question::State, 0);
+        let reply = timeout(RESPONSE_WITHIN, reply).await;
         match reply.map_err(|_| format!("no response within {RESPONSE_WITHIN:?}"))?? {
-            Ok(LinkReply { answer: LinkResponse::OtherLayout(theirs), .. }) => {
-                layout.other_id(&theirs, cell).map_or(Ok(false), Err)
-            }
+            Ok(LinkReply { answer: LinkResponse::OtherLayout(_), .. }) => Ok(false),
             Ok(_) => Ok(true),
             Err(why) if why.starts_with(LEADS_ELSEWHERE) => Err(why),
             Err(_) => Ok(false),

@@ -4,10 +4,13 @@
 mod checks;
 mod conflicts;
 mod copies;
+mod ranges;
 mod replicas;
 mod restrictions;
+mod returning;
 mod rollbacks;
 mod sizes;
+mod table_ids;
 mod world;
 
 use skein_admin::Tables;

@@ -1,7 +1,9 @@
 //! Operations and indexes that need one writer.
 
 use crate::world::{self, CARTS, ORDERS, World, eventually, json, put, rows, soon};
+use skein_catalog::Command;
 use skein_catalog::geo::restrictions::LOCAL_GUARD;
+use skein_catalog::geo::state::GeoChange;
 use skein_cell::{Cell, RequestError};
 use skein_geo::Geo;
 use skein_model::patch::Patch;
@@ -84,7 +86,10 @@ async fn a_writer_that_joins_again_gets_no_duplicate_back() {
     set_schema(ams, UNIQUE_ORDERS).await;
     put(ams, ORDERS, "a", ANN).await.unwrap();
     world.join("7d").await;
-    ams.remove_group("shop", soon()).await.unwrap();
+    // Leave as Skein 0.9 did, without a record of what the cell had.
+    ams.change_catalog(Command::Geo { group: "shop".into(), change: GeoChange::Remove }, soon())
+        .await
+        .unwrap();
     put(ams, ORDERS, "a", None).await.unwrap();
     put(ams, ORDERS, "b", ANN).await.unwrap();
     // Otherwise nyc might learn of the deletion first.

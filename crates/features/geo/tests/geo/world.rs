@@ -4,7 +4,7 @@
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use skein_api::geo::document::{GeoDocument, GeoMember, SharedTable};
-use skein_backup::{CellSource, Depth, Job, RestoreOptions, Target};
+use skein_backup::{CellSource, Depth, Job, RestoreOptions, Snapshot, Target};
 use skein_cell::{Cell, CellOptions, RequestError, ScanRequest, TxOutcome};
 use skein_geo::{Geo, Links};
 use skein_model::system_tables::REPLICATED_TOMBSTONES;
@@ -33,6 +33,7 @@ struct Network {
     drops_large_responses_to: Option<CellId>,
     /// The cell that speaks only the protocol of Skein 0.9 as a source.
     previous_release: Option<CellId>,
+    interval_rows_max: Option<usize>,
 }
 
 struct TestLinks(CellId, Arc<Mutex<Network>>);
@@ -62,6 +63,10 @@ impl Links for TestLinks {
             }
             Ok(reach().map(|_| response)?)
         })
+    }
+
+    fn interval_rows_max(&self) -> usize {
+        self.1.lock().unwrap().interval_rows_max.unwrap_or(usize::MAX)
     }
 }
 
@@ -126,8 +131,13 @@ impl World {
 
     /// Takes a full backup of a cell, and replaces the cell with a new one restored from it.
     pub async fn replace_with_backup(&mut self, at: usize) {
-        let (old, target, dir) = (self.cells.remove(at), Target::in_memory(), tempfile::tempdir().unwrap());
-        let (source, patience) = (CellSource::new(Cell::clone(&old)), Duration::from_secs(60));
+        let backup = self.back_up(at).await;
+        self.restore(at, backup).await;
+    }
+
+    pub async fn back_up(&self, at: usize) -> Snapshot {
+        let target = Target::in_memory();
+        let (source, patience) = (CellSource::new(Cell::clone(&self.cells[at])), Duration::from_secs(60));
         let random = || RandomState::new().hash_one(());
         let job = Job { source: &source, target: &target, random: &random, patience, progress: &|_| () };
         // The second run also writes an increment, which is verified against its full backup.
@@ -137,9 +147,14 @@ impl World {
         let repository = target.find("").await.unwrap();
         let verified = repository.verify(Depth::Read, &|_| ()).await.unwrap();
         assert_eq!((verified.backups, verified.faults), (3, BTreeMap::new()));
+        repository.snapshot(None).await.unwrap()
+    }
+
+    /// Replaces a cell with a new one that is restored from a backup.
+    pub async fn restore(&mut self, at: usize, snapshot: Snapshot) {
+        let (old, dir) = (self.cells.remove(at), tempfile::tempdir().unwrap());
         self.network.lock().unwrap().cells.remove(&old.cell());
-        old.shutdown(patience).await;
-        let snapshot = repository.snapshot(None).await.unwrap();
+        old.shutdown(Duration::from_secs(60)).await;
         let id = CellId(self.dirs.len() as u64);
         let shape = RestoreOptions { cohorts: 2, history: false, users: true, schedule: true };
         skein_backup::restore(World::options(id, dir.path()), &snapshot, shape, &|_| ()).await.unwrap();
@@ -156,6 +171,16 @@ impl World {
 
     /// Applies the document in all cells.
     pub async fn apply(&self, keep: &str) {
+        self.apply_document(self.document(keep)).await;
+    }
+
+    pub async fn apply_document(&self, document: GeoDocument) {
+        for cell in &self.cells {
+            cell.put_group("shop", document.clone(), None, soon()).await.unwrap();
+        }
+    }
+
+    pub fn document(&self, keep: &str) -> GeoDocument {
         let member = |(name, cell): (&str, &Geo)| {
             (name.into(), GeoMember { cell: cell.cell(), at: vec![name.into()] })
         };
@@ -165,15 +190,12 @@ impl World {
             end: None,
             writer: writer.into(),
         };
-        let document = GeoDocument {
+        GeoDocument {
             cells: NAMES.into_iter().zip(&self.cells).map(member).collect(),
             tables: vec![table("orders", "ams"), table("carts", "all")],
             keep: Some(keep.into()),
             check: None,
             bytes_per_second: None,
-        };
-        for cell in &self.cells {
-            cell.put_group("shop", document.clone(), None, soon()).await.unwrap();
         }
     }
 
@@ -222,6 +244,11 @@ impl World {
     /// Selects a cell that receives no response that contains a [`large_value`].
     pub fn drop_large_responses_to(&self, cell: Option<usize>) {
         self.network.lock().unwrap().drops_large_responses_to = cell.map(|at| self.cells[at].cell());
+    }
+
+    /// Makes the links fetch a transaction with more rows in pages of this size.
+    pub fn limit_intervals_to(&self, rows: usize) {
+        self.network.lock().unwrap().interval_rows_max = Some(rows);
     }
 
     /// Makes a cell reject requests that Skein 0.9 does not know.

@@ -101,26 +101,13 @@ async fn check(cells: &mut [CellAdmin], args: &GeoFileArgs) -> Result<CheckedDoc
     let what = format!("nothing changed: cannot plan group {name}");
     for cell in cells {
         let plan: GeoPlan = cell.ask(&what, call(Method::POST, &name, "/plan").body(text.clone())).await?;
-        if let Some(why) = plans.iter().find_map(|earlier| fault(earlier, &plan)) {
+        if plans.iter().any(|earlier| earlier.cell == plan.cell) {
+            let why = format!("two of the URLs point to {}; specify one URL for each cell", plan.cell);
             return Err(CliError::new(Exit::Failed, what).because(why));
         }
         plans.push(plan);
     }
     Ok(CheckedDocument { name, text, document, plans })
-}
-
-/// The reason why two plans are incompatible, if any.
-fn fault(one: &GeoPlan, other: &GeoPlan) -> Option<String> {
-    if one.cell == other.cell {
-        return Some(format!("two of the URLs point to {}; specify one URL for each cell", one.cell));
-    }
-    one.ranges.iter().find_map(|own| {
-        let theirs = other.ranges.iter().find(|it| it.table == own.table && it.id != own.id)?;
-        Some(format!(
-            "table {} has the ID {} in {} and {} in {}; create it with the same ID in all cells",
-            own.table, own.id, one.cell, theirs.id, other.cell
-        ))
-    })
 }
 
 impl CheckedDocument {

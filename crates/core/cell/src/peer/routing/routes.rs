@@ -120,7 +120,10 @@ impl Routes {
     /// Returns the slice to which the transaction's ID hashes, if the Raft group that owns that
     /// slice also owns all of the transaction's rows. Otherwise returns `None`.
     pub(crate) fn slice_of(&self, tx: &Transaction) -> Option<usize> {
-        if self.slices.len() == 1 {
+        // Only a coordinator can divide an operation.
+        if tx.ops.iter().any(|op| self.state.split(op).is_some()) {
+            return None;
+        } else if self.slices.len() == 1 {
             return Some(0);
         }
         let anchor = self.slice_for(tx.id.anchor());
@@ -138,6 +141,13 @@ impl Routes {
         let Some(range) = op.range() else {
             return Ok(vec![(self.place_at(row_hash(op.table, &op.key))?, op.clone())]);
         };
+        if let Some(parts) = self.state.split(op) {
+            parts
+                .iter()
+                .try_for_each(RowOp::check_size)
+                .map_err(|detail| RequestError::TooLarge { detail })?;
+            return Ok(parts.iter().map(|part| self.divide(part)).collect::<Result<Vec<_>, _>>()?.concat());
+        }
         let mut slice_indexes = self.slice_indexes(range.slice);
         if self.state.resharding.is_some() && planted::is(Bug::ReshardedRange) {
             slice_indexes.truncate(slice_indexes.len().div_ceil(2));

@@ -170,7 +170,7 @@ impl View<'_> {
     ) -> HttpResult<Option<Box<GeoWrite>>> {
         let Some(copies) = headers.copies else {
             let geo = &self.state.catalog.borrow().geo;
-            let is_copied = |op: &RowOp| op.op.writes() && geo.range_of(op.table, &op.key).is_some();
+            let is_copied = |op: &RowOp| op.op.writes() && geo.ranges_touched_by(op).next().is_some();
             return Ok(
                 (!geo.groups.is_empty() && ops.iter().any(is_copied)).then(|| Box::new(GeoWrite(None)))
             );
@@ -178,7 +178,8 @@ impl View<'_> {
         // Check permissions before validating `Copies`, because a validation error would reveal
         // information about the replication groups.
         for op in ops.iter().filter(|op| op.op.writes()) {
-            self.check(&Action::Write(TableRef::Table(op.table), &op.key))?;
+            let (table, key) = op.range().map_or((op.table, op.key.clone()), |it| (it.table, it.keys.start));
+            self.check(&Action::Write(TableRef::Table(table), &key))?;
         }
         Ok(Some(Box::new(GeoWrite(Some(self.replication()?.plan_copies(ops, copies)?)))))
     }

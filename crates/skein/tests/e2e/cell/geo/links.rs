@@ -101,7 +101,7 @@ fn adjacent_releases_replicate_and_switch_over_before_and_after_finalisation() {
 }
 
 #[test]
-fn no_row_travels_between_incompatible_releases_or_tables_with_different_ids() {
+fn rows_travel_between_tables_with_different_ids_but_not_between_incompatible_releases() {
     let world = World::start(&["ams", "osl"]);
     let (ams, osl) = (world.server("ams"), world.server("osl"));
     let schema = "table orders { id: 7; }; table carts { id: 2; };";
@@ -118,14 +118,10 @@ fn no_row_travels_between_incompatible_releases_or_tables_with_different_ids() {
     assert!(skein_geo::is_refusal(&refusal) && String::from_utf8_lossy(&refusal).contains(why));
 
     let (file, both) = (world.file(&world.document()), format!("{},{}", ams.admin, osl.admin));
-    let ids = "table orders has the ID 0x0000000000000001 in ams and 0x0000000000000007 in osl";
-    has(&ended(1, &run(&["group", "apply", &file, "--url", &both])), &["nothing changed", ids]);
-    assert_eq!(get(&ams.admin, "/admin/groups").body, "[]\n");
-    // If the document is applied to one cell at a time, the command can only warn about the
-    // mismatched table IDs.
-    ended(0, &world.group("ams", &["apply", &file]));
-    has(&ended(0, &world.group("osl", &["apply", &file])), &["warning", "with the same ID"]);
-    is_refused(&world, "with the same ID");
+    ended(0, &run(&["group", "apply", &file, "--url", &both]));
+    put(&ams.http, "/orders/b", "2");
+    world.wait_until_linked();
+    eventually("the row arrives", || world.rows("osl", "orders").contains_key("b"));
 }
 
 #[test]

@@ -1,9 +1,11 @@
 //! `/catalog`: user-defined keys in the catalog. Reads are linearizable by default, or local on
 //! request. Writes can be conditional, and clients can watch a key.
 
+use crate::catalog_history::record;
 use bytes::BytesMut;
 use http::header::{CACHE_CONTROL, HeaderValue, LINK};
 use http::{Response, StatusCode};
+use skein_catalog::backups::CatalogChange;
 use skein_catalog::command::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
 use skein_catalog::{Freshness, KeyEntry, KeyExpect, Outcome};
 use skein_model::access::{Action, TableRef};
@@ -322,12 +324,20 @@ async fn watch_key(view: &View<'_>, key: &str, version: u64, wait: Duration) -> 
 
 async fn put_key(view: &View<'_>, key: &str, value: Value, expect: KeyExpect) -> HttpResult<Outcome> {
     view.check(&Action::Write(TableRef::Catalog, key.as_bytes()))?;
-    Ok(view.cell()?.catalog().put_key(key, value, expect, view.deadline()).await?)
+    let cell = view.cell()?;
+    let outcome = cell.catalog().put_key(key, value.clone(), expect, view.deadline()).await?;
+    record(&cell, CatalogChange::Key { index: outcome.index, key: key.to_owned(), value: Some(value) }).await;
+    Ok(outcome)
 }
 
 async fn delete_key(view: &View<'_>, key: &str, expect: KeyExpect) -> HttpResult<Outcome> {
     view.check(&Action::Write(TableRef::Catalog, key.as_bytes()))?;
-    Ok(view.cell()?.catalog().delete_key(key, expect, view.deadline()).await?)
+    let cell = view.cell()?;
+    let outcome = cell.catalog().delete_key(key, expect, view.deadline()).await?;
+    if outcome.changed {
+        record(&cell, CatalogChange::Key { index: outcome.index, key: key.to_owned(), value: None }).await;
+    }
+    Ok(outcome)
 }
 
 /// Lists up to `max` keys with the given prefix in ascending order, starting after the key `after`.

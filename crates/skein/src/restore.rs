@@ -1,40 +1,29 @@
-//! `skein restore` and `skein rewind`.
+//! `skein restore` for a whole cell.
+
+mod changes;
+mod rewind;
+mod table;
+
+pub use rewind::rewind;
 
 use crate::backup::{Report, cannot, find, name_of};
 use crate::data_dir::{self, DataDirError, Identity, Lock};
 use crate::init;
 use crate::tickets::Ticket;
-use bytes::Bytes;
-use http::{Method, StatusCode};
 use serde_json::json;
 use skein_api::format::moment;
-use skein_api::tables::{RewindBody, TableLine};
-use skein_backup::source::{self, Replacement};
-use skein_backup::{BackupError, Repository, RestoreError, RestoreOptions, Snapshot, block};
+use skein_backup::{BackupError, Repository, RestoreError, RestoreOptions, Snapshot};
 use skein_cell::CellOptions;
-use skein_cli::admin::{connection, parse, request, unreachable};
-use skein_cli::args::AdminArgs;
-use skein_cli::args::backups::{
-    CellPart, OverwriteArgs, RepositoryArgs, RestoreArgs, RewindArgs, TargetArgs,
-};
-use skein_cli::client::{Call, Connection};
+use skein_cli::args::backups::{CellPart, RepositoryArgs, RestoreArgs, TargetArgs};
 use skein_cli::error::{CliError, Exit};
 use skein_cli::output;
 use skein_cli::progress;
-use skein_cli::table::{Wish, about, with_wish};
-use skein_model::large::{LargeManifest, SavedChunk};
-use skein_model::{CellId, CellVersion, HostId, KeyRange, TableId, TxClock};
+use skein_model::{CellId, CellVersion, HostId, TxClock};
 use skein_server::monitor::wall_micros;
-use std::collections::BTreeSet;
-use std::io::IsTerminal as _;
 use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 use tokio::runtime::{Builder, Runtime};
 
-/// The maximum number of attempts to send a batch of rows while the cell is unavailable.
-const TRIES: u32 = 20;
-/// The uncompressed size of a batch of rows, excluding its last row.
-const CHUNK_BYTES: usize = 256 << 10;
 /// How far a backup may be ahead of this machine's clock, in microseconds.
 const CLOCK_OFFSET_MAX_MICROS: u64 = 10_000_000;
 
@@ -63,7 +52,8 @@ pub fn run(args: &RestoreArgs) -> Result<Exit, CliError> {
                 .map_or("--solo".to_owned(), |ticket| format!("--join {}", ticket.display()));
             Ok(Report(format!("{text}\nnext: skein serve {flag} {}", dir.display()), json))
         }
-        None => crate::small_runtime()?.block_on(into_cell(args, args.table.as_deref().unwrap_or_default())),
+        None => crate::small_runtime()?
+            .block_on(table::into_cell(args, args.table.as_deref().unwrap_or_default())),
     };
     Ok(report?.print(args.json))
 }
@@ -352,357 +342,4 @@ pub async fn rehearse(repository: RepositoryArgs) -> Result<Report, CliError> {
     tokio::task::spawn_blocking(work)
         .await
         .map_err(|error| CliError::new(Exit::Failed, what).because(error))?
-}
-
-async fn into_cell(args: &RestoreArgs, table: &str) -> Result<Report, CliError> {
-    let what = &format!("cannot restore table {table}");
-    let failed = |why: String| CliError::new(Exit::Failed, what).because(why);
-    let opened = async { find(&args.repository).await?.snapshot_of_table(table, args.at).await };
-    let (snapshot, id) = opened.await.map_err(cannot("restore"))?;
-    let (cell, others) = (snapshot.repository.cell(), snapshot.repository.about_earlier_cells());
-    if !others.is_empty() {
-        output::err(format_args!("using the backups of cell {cell}{others}"));
-    }
-    let schema = snapshot.schema().map_err(cannot("restore"))?;
-    if args.name.is_some() && snapshot.retained_history().map_err(cannot("restore"))?.contains_key(&id) {
-        output::err(
-            "note: a running cell cannot add versions to its past, so the new table has no earlier \
-             history; to read that, restore the whole cell into a directory",
-        );
-    }
-    let mut admin = connection(&args.admin, what)?;
-    // A new table is renamed into place at the end, so that it appears atomically.
-    let into = args.name.as_ref().map_or(table.to_owned(), |name| format!("{name}$restoring"));
-    if let Some(name) = &args.name {
-        if !skein_model::is_table_name(name) {
-            return Err(failed(format!("{name:?} is not a valid table name"))
-                .because(skein_model::table_name_fault(name)));
-        }
-        if admin.call(about(Method::GET, name, "")).await.is_ok_and(|response| response.status.is_success()) {
-            return Err(failed(format!("the table {name} already exists"))
-                .next("choose another name, or use --replace"));
-        }
-        let settings = schema.name_of(id).and_then(|name| schema.settings().remove(name)).unwrap_or_default();
-        let kept = settings.into_iter().filter(|(field, _)| {
-            matches!(
-                field.split(' ').next(),
-                Some("audit" | "expire" | "retain" | "compress" | "index" | "unique")
-            )
-        });
-        let spec = kept.map(|(field, value)| (field, Some(value))).collect();
-        request(&mut admin, &args.admin, what, with_wish(Method::PUT, &into, &spec)).await?;
-    }
-    let mut send = async |changes| send_table(args, what, &snapshot, (id, &into), &mut admin, changes).await;
-    if args.replace
-        && !args.overwrite.yes
-        && let Some(report) = send(Changes::new(args.overwrite, true)).await?.0.confirm(
-            table,
-            Some(snapshot.at),
-            args.overwrite,
-        )?
-    {
-        return Ok(report);
-    }
-    let (changes, rows) = send(Changes::new(args.overwrite, false)).await?;
-    let Some(name) = &args.name else { return Ok(changes.report(table, snapshot.at)) };
-    let rename = with_wish(Method::PATCH, &into, &Wish::from([("name".to_owned(), Some(name.clone()))]));
-    request(&mut admin, &args.admin, what, rename).await?;
-    let text = format!(
-        "restored {} from table {table} as of {} into the new table {name}",
-        output::count(rows as usize, "row"),
-        moment(snapshot.at)
-    );
-    Ok(Report(text, json!({"rows": rows, "time": snapshot.at.0})))
-}
-
-/// Copies the rows of table `id` in the snapshot to the table `into`. Also returns the row count.
-async fn send_table(
-    args: &RestoreArgs,
-    what: &str,
-    snapshot: &Snapshot,
-    (id, into): (TableId, &str),
-    admin: &mut Connection,
-    mut changes: Changes,
-) -> Result<(Changes, u64), CliError> {
-    let failed = |why: String| CliError::new(Exit::Failed, what).because(why);
-    let range = KeyRange {
-        start: args.key.clone().unwrap_or_default().into(),
-        end: args.end.clone().map(Bytes::from),
-    };
-    let mut reader = snapshot.read(id, range.clone());
-    // For a new table, replace the entire key range, because an interrupted restore may have left
-    // other rows in it.
-    let KeyRange { mut start, end } = if args.replace { range } else { KeyRange::ALL };
-    let (rows, path) = (progress::row_counter(), format!("/rows?{}", changes.query));
-    let sends_chunks = !changes.is_dry_run;
-    let put = |batch: &Replacement| about(Method::PUT, into, &path).body(source::encode(batch));
-    while let Some(found) = reader.next().await.map_err(cannot("restore"))? {
-        for row in found.iter().filter(|_| sends_chunks) {
-            for extent in row.value.as_ref().and_then(LargeManifest::of).unwrap_or_default().0 {
-                let (chunks, keys) = skein_values::keys_of_chunks(id, row.key.clone(), &extent)
-                    .map_err(|error| failed(error.to_string()))?;
-                let (mut reader, mut numbers) = (snapshot.read(chunks, keys), extent.chunks());
-                while let Some(saved) = reader.next().await.map_err(cannot("restore"))? {
-                    for (value, number) in saved.into_iter().filter_map(|it| it.value).zip(&mut numbers) {
-                        let chunk = Some(SavedChunk {
-                            key: row.key.clone(),
-                            upload: extent.upload,
-                            number,
-                            bytes: value.bytes,
-                        });
-                        let only_chunk = Replacement {
-                            start: Bytes::new(),
-                            end: Some(Bytes::new()),
-                            blocks: Vec::new(),
-                            chunk,
-                        };
-                        changes.send(admin, &args.admin, what, put(&only_chunk)).await?;
-                    }
-                }
-                if !numbers.is_empty() {
-                    return Err(failed("the backup is missing part of a large value".to_owned()));
-                }
-            }
-        }
-        let mut bytes = 0;
-        let ends_batch = |row: &skein_cell::ScanRow| {
-            bytes =
-                bytes % CHUNK_BYTES + row.key.len() + row.value.as_ref().map_or(0, |value| value.bytes.len());
-            CHUNK_BYTES <= bytes
-        };
-        for batch in found.split_inclusive(ends_batch) {
-            let end: Bytes = [&batch[batch.len() - 1].key[..], &[0]].concat().into();
-            let blocks = block::encode(batch).map_err(|error| failed(error.to_string()))?.0;
-            changes
-                .send(
-                    admin,
-                    &args.admin,
-                    what,
-                    put(&Replacement { start, end: Some(end.clone()), blocks, chunk: None }),
-                )
-                .await?;
-            rows.inc(batch.len() as u64);
-            start = end;
-        }
-    }
-    changes
-        .send(admin, &args.admin, what, put(&Replacement { start, end, blocks: Vec::new(), chunk: None }))
-        .await?;
-    Ok((changes, rows.position()))
-}
-
-/// Runs `skein rewind`.
-pub async fn rewind(args: RewindArgs) -> Result<Exit, CliError> {
-    announce_timestamp(args.to);
-    let what = &format!("cannot rewind {}", args.table.as_deref().unwrap_or("the tables"));
-    let mut admin = connection(&args.admin, what)?;
-    let tables = match &args.table {
-        Some(table) => vec![table.clone()],
-        None => {
-            let listed =
-                request(&mut admin, &args.admin, what, Call::new(Method::GET, "/admin/tables").slow())
-                    .await?;
-            let is_on_disk = |it: &TableLine| {
-                it.dropped.is_none() && it.settings.get("keep").is_none_or(|keep| keep != "memory")
-            };
-            parse::<Vec<TableLine>>(&listed, what)?
-                .into_iter()
-                .filter(is_on_disk)
-                .map(|it| it.name.unwrap_or(it.id))
-                .collect()
-        }
-    };
-    if !args.overwrite.yes {
-        let (preview, failures) = rewind_tables(&args, &tables, &mut admin, true).await?;
-        if let Some(report) =
-            preview.confirm(args.table.as_deref().unwrap_or("all tables"), args.to, args.overwrite)?
-        {
-            return conclude(report.print(args.json), failures);
-        }
-    }
-    let (changes, failures) = rewind_tables(&args, &tables, &mut admin, false).await?;
-    let report = match (args.to, &tables[..]) {
-        (Some(to), [table]) => changes.report(table, to),
-        _ => {
-            let mut text = format!("restored the TTLs of {}", output::count(changes.rows as usize, "row"));
-            if changes.rows == 0 {
-                text.push_str(
-                    "; rows that expired early can be detected only after the clock has been corrected",
-                );
-            }
-            Report(text, json!({"rows": changes.rows}))
-        }
-    };
-    conclude(report.print(args.json), failures)
-}
-
-/// Returns the changes and any non-fatal errors.
-async fn rewind_tables(
-    args: &RewindArgs,
-    tables: &[String],
-    admin: &mut Connection,
-    is_dry_run: bool,
-) -> Result<(Changes, Vec<CliError>), CliError> {
-    let goal = args.to.map_or("expired".to_owned(), |to| format!("to={to}"));
-    let (mut changes, rows, mut duplicates) =
-        (Changes::new(args.overwrite, is_dry_run), progress::row_counter(), Vec::new());
-    let mut failures = Vec::new();
-    for table in tables {
-        let (what, mut next) = (&format!("cannot rewind table {table}"), Some(String::new()));
-        while let Some(key) = next {
-            let call = about(Method::POST, table, &format!("/rewind?{goal}&key={key}&{}", changes.query));
-            next = match changes.send(admin, &args.admin, what, call).await {
-                // An error, such as a read-only table, must not prevent the remaining tables from
-                // being rewound.
-                Err(error) if args.table.is_none() => {
-                    failures.push(error);
-                    None
-                }
-                sent => sent?,
-            };
-            rows.set_position(changes.rows);
-        }
-        duplicates.extend(changes.duplicates.drain(..).map(|key| format!("{table}/{key}")));
-    }
-    if !duplicates.is_empty() {
-        let error = CliError::new(Exit::Failed, format!("cannot restore {}", duplicates.join(", ")))
-            .because("other rows now have the same values in a unique index")
-            .next(format!("change or delete those rows, and {}", retry_advice(args.to)));
-        failures.push(error);
-    }
-    Ok((changes, failures))
-}
-
-fn conclude(exit: Exit, mut failures: Vec<CliError>) -> Result<Exit, CliError> {
-    let last = failures.pop();
-    failures.iter().for_each(|error| output::err(error.render().trim_end()));
-    last.map_or(Ok(exit), Err)
-}
-
-/// The changes that a restore or rewind has made, or would make in a dry run.
-#[derive(Default)]
-struct Changes {
-    is_dry_run: bool,
-    skips_triggers: bool,
-    /// The parameters of each request.
-    query: String,
-    rows: u64,
-    created: u64,
-    deleted: u64,
-    triggers: BTreeSet<String>,
-    /// A timestamp before the first write.
-    before: Option<u64>,
-    /// The keys that a unique index has rejected, percent-encoded.
-    duplicates: Vec<String>,
-}
-
-impl Changes {
-    fn new(args: OverwriteArgs, is_dry_run: bool) -> Changes {
-        let flags = [is_dry_run.then_some("dry-run"), args.skip_triggers.then_some("skip-triggers")];
-        Changes {
-            is_dry_run,
-            skips_triggers: args.skip_triggers,
-            query: flags.into_iter().flatten().collect::<Vec<_>>().join("&"),
-            ..Changes::default()
-        }
-    }
-
-    /// Summarises the row counts and triggers.
-    fn summary(&self) -> Report {
-        let Changes { rows, created, deleted, triggers, .. } = self;
-        let changed = rows - created - deleted;
-        let mut text = format!("{created} created, {changed} changed, {deleted} deleted");
-        if !triggers.is_empty() {
-            text += &format!(
-                "; triggers that fire for each row: {}",
-                Vec::from_iter(triggers.clone()).join(", ")
-            );
-        }
-        Report(
-            text,
-            json!({"rows": rows, "created": created, "changed": changed, "deleted": deleted, "triggers": triggers}),
-        )
-    }
-
-    /// Shows the result of a dry run, and asks for confirmation. Returns the final report if the
-    /// command should stop, or `None` if it should continue.
-    fn confirm(
-        &self,
-        table: &str,
-        at: Option<TxClock>,
-        args: OverwriteArgs,
-    ) -> Result<Option<Report>, CliError> {
-        let Report(summary, mut json) = self.summary();
-        let mut rows = output::count(self.rows as usize, "row");
-        if let Some(at) = at {
-            rows += &format!(" to restore the state as of {}", moment(at));
-            json["time"] = at.0.into();
-        }
-        let plan = format!("{table}: this would write {rows}: {summary}");
-        let is_interactive = std::io::stdin().is_terminal();
-        if args.dry_run {
-            return Ok(Some(Report(plan, json)));
-        } else if self.rows == 0 || !is_interactive && self.triggers.is_empty() {
-            return Ok(None);
-        } else if !is_interactive {
-            return Err(CliError::new(Exit::Usage, "nothing changed, because triggers would fire")
-                .because(plan)
-                .next("add --yes to fire them, or --skip-triggers"));
-        }
-        output::err(plan);
-        if !self.triggers.is_empty() {
-            output::err("to write the rows without firing them, add --skip-triggers");
-        }
-        Ok((!output::confirmed()?).then(|| Report("nothing changed".to_owned(), json!({"rows": 0}))))
-    }
-
-    /// Sends a request that writes only the rows that differ. If the server stopped early, returns
-    /// the key from which to continue.
-    async fn send(
-        &mut self,
-        admin: &mut Connection,
-        args: &AdminArgs,
-        what: &str,
-        call: Call,
-    ) -> Result<Option<String>, CliError> {
-        let mut tries = 1;
-        let body: RewindBody = loop {
-            let response =
-                admin.call(call.clone().slow()).await.map_err(|error| unreachable(args, what, &error))?;
-            match response.status {
-                StatusCode::OK => break parse(&response, what)?,
-                // Retry transient errors, except on the first request. That request may have
-                // written rows despite failing, in which case no timestamp would be known to
-                // precede the first write.
-                StatusCode::SERVICE_UNAVAILABLE
-                | StatusCode::GATEWAY_TIMEOUT
-                | StatusCode::TOO_MANY_REQUESTS
-                    if self.before.is_some() && tries < TRIES =>
-                {
-                    tries += 1
-                }
-                _ => return Err(CliError::new(Exit::Failed, what).because(response.explanation())),
-            }
-            tokio::time::sleep(Duration::from_secs(1)).await;
-        };
-        self.rows += body.rows;
-        self.created += body.created;
-        self.deleted += body.deleted;
-        self.triggers.extend(body.triggers.into_iter().filter(|_| body.rows != 0));
-        self.duplicates.extend(body.duplicates);
-        self.before.get_or_insert(body.before);
-        Ok(body.next)
-    }
-
-    fn report(&self, table: &str, to: TxClock) -> Report {
-        let (rows, before) = (output::count(self.rows as usize, "row"), self.before.unwrap_or_default());
-        let Report(summary, mut json) = self.summary();
-        (json["time"], json["before"]) = (to.0.into(), before.into());
-        let flag = if self.skips_triggers { " --skip-triggers" } else { "" };
-        let text = format!(
-            "{table}: changed {rows} back to {} ({summary})\nto undo this:  skein rewind {table} --at {before}{flag}",
-            moment(to)
-        );
-        Report(text, json)
-    }
 }

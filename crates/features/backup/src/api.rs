@@ -1,7 +1,7 @@
 //! The HTTP routes for backups: `/admin/backups`, `/admin/backup-schedule`, and the routes that
 //! restore a table to an earlier state.
 
-mod rewind;
+pub(crate) mod rewind;
 
 use crate::cell_source::CellSource;
 use crate::scheduler::{BackUp, FinalArchive};
@@ -21,7 +21,7 @@ use skein_server::http::problem::{HttpResult, Kind, Problem, json_response};
 use skein_server::http::reply::{JSON, whole};
 use skein_server::http::request_body::{BodyLimit, RequestBody, read_body};
 use skein_server::route::Verb::{Delete, Post, Put};
-use skein_server::route::{ADMIN, Needs, Parameter, READ, Route, SCAN_KEY, TABLE};
+use skein_server::route::{ADMIN, Needs, PREFIX, Parameter, READ, Route, SCAN_KEY, TABLE};
 use skein_server::{Extensions, View};
 
 /// The number of bytes reserved from the memory budget for each backup page.
@@ -36,6 +36,11 @@ const EXPIRED: Parameter = Parameter::query(
 const DRY_RUN: Parameter =
     Parameter::query("dry-run", "Count the changes without applying them. Takes no value.");
 const SKIP_TRIGGERS: Parameter = Parameter::query("skip-triggers", "Do not fire triggers. Takes no value.");
+const END: Parameter = Parameter::query("end", "Stop before this key.");
+const FROM: Parameter = Parameter::query(
+    "from",
+    "Work in steps. It is empty in the first request, and then the `next` field of the previous response.",
+);
 const TARGET: Parameter = Parameter::query("target", "The address of the backup target.").required();
 
 /// This crate's entries in the route table.
@@ -70,7 +75,13 @@ fn routes() -> Vec<Route> {
             Box::pin(rewind::rewind(r.view, r.name, r.query))
         })
         .summary("Restore rows to their values at an earlier timestamp.")
-        .parameters(&[TABLE, TO, EXPIRED, SCAN_KEY, DRY_RUN, SKIP_TRIGGERS])
+        .parameters(&[TABLE, TO, EXPIRED, PREFIX, SCAN_KEY, END, FROM, DRY_RUN, SKIP_TRIGGERS])
+        .label("table-rows"),
+        Route::new(ADMIN, &[Delete], &["/admin/tables/{table}/rewind"], Needs::OneOf(&[Schema]), |r| {
+            Box::pin(rewind::cancel(r.view, r.name, r.query))
+        })
+        .summary("Cancel a rewind that works in steps.")
+        .parameters(&[TABLE, FROM])
         .label("table-rows"),
         Route::new(ADMIN, &[Put], &["/admin/tables/{table}/rows"], Needs::OneOf(&[Schema]), |r| {
             Box::pin(async move {
@@ -79,7 +90,7 @@ fn routes() -> Vec<Route> {
         })
         .summary("Restore a range of rows (used by `skein restore`).")
         .body("application/octet-stream", "Value")
-        .parameters(&[TABLE, DRY_RUN, SKIP_TRIGGERS])
+        .parameters(&[TABLE, PREFIX, SCAN_KEY, END, FROM, DRY_RUN, SKIP_TRIGGERS])
         .label("table-rows"),
     ]
 }

@@ -3,8 +3,8 @@
 use super::{AdminArgs, parse_time};
 use crate::units::{CopyRate, Span};
 use clap::{Args, Subcommand};
-use skein_model::TxClock;
 use skein_model::schedule::Keep;
+use skein_model::{KeyRange, TxClock};
 use std::path::PathBuf;
 
 /// The examples and notes in `skein backup --help`.
@@ -161,7 +161,7 @@ pub struct RestoreArgs {
     #[command(flatten)]
     pub repository: RepositoryArgs,
     /// New directory into which to restore the whole cell
-    #[arg(conflicts_with_all = ["table", "name", "replace", "key", "end"])]
+    #[arg(conflicts_with_all = ["table", "name", "replace", "prefix", "key", "end"])]
     pub dir: Option<PathBuf>,
     /// Timestamp to restore to, such as '5m ago' or 2026-01-31T12:00 (UTC) [default: the latest]
     #[arg(long, value_name = "TIMESTAMP", value_parser = parse_time)]
@@ -197,18 +197,44 @@ pub struct RestoreArgs {
     /// The confirmation flags for `--replace`.
     #[command(flatten)]
     pub overwrite: OverwriteArgs,
-    /// The first key to restore
-    #[arg(long)]
-    pub key: Option<String>,
-    /// Stop before this key
-    #[arg(long, value_name = "KEY")]
-    pub end: Option<String>,
+    /// The rows to restore.
+    #[command(flatten)]
+    pub range: RestoredRange,
     /// The server to connect to.
     #[command(flatten)]
     pub admin: AdminArgs,
     /// Print JSON
     #[arg(long)]
     pub json: bool,
+}
+
+/// The keys of a table that a restore or a rewind affects.
+#[derive(Debug, Clone, Args)]
+pub struct RestoredRange {
+    /// Only the keys with this prefix
+    #[arg(long)]
+    pub prefix: Option<String>,
+    /// The first key to restore
+    #[arg(long)]
+    pub key: Option<String>,
+    /// Stop before this key
+    #[arg(long, value_name = "KEY")]
+    pub end: Option<String>,
+}
+
+impl RestoredRange {
+    /// The names and values of the flags that are set.
+    pub fn flags(&self) -> impl Iterator<Item = (&'static str, &str)> {
+        let flags = [("prefix", &self.prefix), ("key", &self.key), ("end", &self.end)];
+        flags.into_iter().filter_map(|(name, value)| Some((name, value.as_deref()?)))
+    }
+
+    /// The keys that all flags select, or `None` if there are none.
+    pub fn keys(&self) -> Option<KeyRange> {
+        let (start, end) = (self.key.clone().unwrap_or_default().into(), self.end.clone().map(Into::into));
+        KeyRange::of_prefix(self.prefix.as_deref().unwrap_or_default().as_bytes())
+            .intersection(&KeyRange { start, end })
+    }
 }
 
 /// A part of a cell that a restore can leave out.
@@ -255,6 +281,9 @@ pub struct RewindArgs {
     /// table is specified
     #[arg(long, conflicts_with = "to")]
     pub expired: bool,
+    /// The rows to rewind.
+    #[command(flatten)]
+    pub range: RestoredRange,
     /// The confirmation flags.
     #[command(flatten)]
     pub overwrite: OverwriteArgs,

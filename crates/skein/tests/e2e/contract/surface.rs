@@ -54,7 +54,7 @@ const ADMIN: &[(&str, &str)] = &[
     ("/admin/tables/{table}/restore", "POST"),
     ("/admin/tables/{table}/purge", "POST"),
     ("/admin/tables/{table}/rows", "PUT DELETE"),
-    ("/admin/tables/{table}/rewind", "POST"),
+    ("/admin/tables/{table}/rewind", "POST DELETE"),
     ("/admin/backups", "GET HEAD POST DELETE"),
     ("/admin/backup-schedule", "GET HEAD PUT"),
     ("/admin/tables/{table}/reclaim", "GET HEAD POST"),

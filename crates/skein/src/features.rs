@@ -43,7 +43,7 @@ pub async fn prepare(server: &Extensions) {
 /// Each heading in the help with its commands, separated by spaces.
 pub const COMMAND_HEADINGS: &[(&str, &str)] = &[
     ("Getting started", "demo init serve console"),
-    ("Data", "get put delete scan history watch import export"),
+    ("Data", "get put delete erase scan history watch import export"),
     ("Tables and apps", "table schema app"),
     ("Monitoring", "status job gossip"),
     ("Cluster management", "atlas drain rejoin forget upgrade clock drive group"),
@@ -64,6 +64,9 @@ pub enum FeatureCommand {
     /// Revert a table to an earlier timestamp using its history, without a backup
     #[command(after_help = "Example:\n  skein rewind orders --at '2026-12-24 01:59:00'")]
     Rewind(backups::RewindArgs),
+    /// Remove rows and their history from all disks, cells and backups
+    #[command(after_help = skein_cli::erase::HELP)]
+    Erase(skein_cli::erase::EraseArgs),
     /// Deploy and monitor apps, which run your code inside the database
     #[command(after_help = apps::APP_HELP)]
     App(AppArgs),
@@ -78,6 +81,7 @@ pub fn run(command: FeatureCommand) -> Result<Exit, CliError> {
         FeatureCommand::Backup(args) => crate::run(Box::pin(crate::backup::run(args))),
         FeatureCommand::Restore(args) => crate::restore::run(&args),
         FeatureCommand::Rewind(args) => crate::run(Box::pin(crate::restore::rewind(args))),
+        FeatureCommand::Erase(args) => crate::run(Box::pin(skein_cli::erase::run(args))),
         FeatureCommand::App(args) => crate::run(Box::pin(skein_cli::apps::run(args))),
         FeatureCommand::Group(args) => crate::run(Box::pin(skein_cli::geo::run(args))),
     }

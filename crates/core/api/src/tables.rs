@@ -109,3 +109,49 @@ pub struct TableLine {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub rows: Option<u64>,
 }
+
+/// An erasure and its progress, from `/admin/erasures`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct ErasureBody {
+    /// The ID, in hexadecimal.
+    pub id: String,
+    /// The versions up to this timestamp are erased.
+    pub time: u64,
+    /// The user who requested the erasure, if known.
+    pub user: Option<String>,
+    /// The erased rows. Empty if only a secret or an etcd space's history was erased.
+    pub ranges: Vec<ErasedRangeBody>,
+    /// Whether the data has left all disks, other cells and backups.
+    pub done: bool,
+    /// What remains to be done.
+    pub waiting_for: Vec<String>,
+    /// Descriptions of the copies that could not be removed.
+    pub notes: Vec<String>,
+}
+
+/// The keys that were erased in one table.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ErasedRangeBody {
+    /// The table's name, or its ID if it has none.
+    pub table: String,
+    /// The first key, percent-encoded.
+    pub key: String,
+    /// The exclusive upper bound, percent-encoded, or `None` at the end of the table.
+    pub end: Option<String>,
+}
+
+impl ErasureBody {
+    /// Describes what was erased.
+    pub fn subject(&self) -> String {
+        let describe = |ErasedRangeBody { table, key, end }: &ErasedRangeBody| match end {
+            Some(end) => format!("{table} from \"{key}\" to before \"{end}\""),
+            None if key.is_empty() => format!("all of {table}"),
+            None => format!("{table} from \"{key}\""),
+        };
+        match self.ranges.is_empty() {
+            true => "former secrets or history".to_owned(),
+            false => Vec::from_iter(self.ranges.iter().map(describe)).join(", "),
+        }
+    }
+}

@@ -5,6 +5,7 @@ mod administration;
 mod clock;
 mod decommission;
 mod drives;
+mod erasure;
 mod features;
 mod follower_reads;
 mod handles;

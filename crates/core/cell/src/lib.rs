@@ -33,6 +33,7 @@ pub use cell::{
 };
 pub use peer::alerts::Alerts;
 pub use peer::drives::DirectoryRecovery;
+pub use peer::erasure::{EraserResult, ErasureStage, ErasureStep};
 pub use peer::formats::check_file_formats;
 pub use peer::index_builds::{CoverageReader, IndexCoverage};
 pub use peer::jobs::JobReport;

@@ -11,6 +11,7 @@ pub(crate) mod clocks;
 pub(crate) mod disk_health;
 pub(crate) mod disk_space;
 pub(crate) mod drives;
+pub(crate) mod erasure;
 pub(crate) mod facts;
 pub(crate) mod follower_reads;
 pub(crate) mod formats;

@@ -131,10 +131,20 @@ impl Index {
 
 /// Extracts the index key and the row key from an [`Index::key`].
 pub fn split_key(key: &Bytes) -> Option<(IndexKey, Bytes)> {
+    let row = row_key_span(key)?;
+    Some((IndexKey(key.slice(..row.start)), key.slice(row)))
+}
+
+/// Extracts the row key from an [`Index::key`].
+pub fn row_key_of(key: &[u8]) -> Option<&[u8]> {
+    key.get(row_key_span(key)?)
+}
+
+fn row_key_span(key: &[u8]) -> Option<std::ops::Range<usize>> {
     let (rest, [a, b, c, d, ..]) = key.split_last_chunk::<8>()?;
-    let index_key = usize::from(u16::from_be_bytes([*a, *b]));
-    let end = index_key + usize::from(u16::from_be_bytes([*c, *d]));
-    (end < rest.len()).then(|| (IndexKey(key.slice(..index_key)), key.slice(index_key..end)))
+    let start = usize::from(u16::from_be_bytes([*a, *b]));
+    let end = start + usize::from(u16::from_be_bytes([*c, *d]));
+    (end < rest.len()).then_some(start..end)
 }
 
 /// An order-preserving encoding of a boolean, number or string. The types sort in that order,
@@ -206,6 +216,16 @@ impl IndexKey {
     /// The key range of the index entries for this index key.
     pub fn keys(&self) -> KeyRange {
         KeyRange::of_prefix(&self.0)
+    }
+
+    /// Given a row in a range, returns a key such that all entries from that of the row to before
+    /// the key have this index key and belong to rows in the range. `None` if that is not certain.
+    pub fn end_of_rows(&self, row: &[u8], rows: &KeyRange) -> Option<Bytes> {
+        // The padding of a shorter row key can sort after a zero byte.
+        if row.iter().take(rows.start.len()).any(|byte| *byte == 0) {
+            return None;
+        }
+        rows.end.as_ref().map_or_else(|| self.keys().end, |end| Some([&self.0[..], end].concat().into()))
     }
 
     /// The key range of the index entries between `from` (inclusive) and `to` (exclusive). If only

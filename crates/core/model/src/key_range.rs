@@ -21,6 +21,12 @@ impl KeyRange {
         KeyRange { start: Bytes::copy_from_slice(prefix), end: after_prefix(prefix) }
     }
 
+    /// Only this key.
+    pub fn of_key(key: &[u8]) -> KeyRange {
+        let end = Bytes::from([key, &[0]].concat());
+        KeyRange { start: end.slice(..key.len()), end: Some(end) }
+    }
+
     /// Whether every key of `other` is in this range.
     pub fn covers(&self, other: &KeyRange) -> bool {
         let reaches = |end: &Bytes| other.end.as_ref().is_some_and(|other| other <= end);

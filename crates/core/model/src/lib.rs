@@ -4,8 +4,8 @@
 //! Nothing here opens a file, reads a clock or generates random numbers. The caller passes in any
 //! data, times and random values. Read the modules in this order: [`ids`], [`clock`], [`row`],
 //! [`tx`], [`anchor`], [`window`], [`schema`], [`atlas`], [`access`], [`system_tables`],
-//! [`table_events`], [`partition`], [`ranges`], [`origin`], [`apps`], [`index`], [`budget`],
-//! [`large`], [`frames`].
+//! [`table_events`], [`partition`], [`ranges`], [`erasure`], [`origin`], [`apps`], [`index`],
+//! [`budget`], [`large`], [`frames`].
 #![forbid(unsafe_code)]
 
 #[macro_use]
@@ -23,6 +23,7 @@ mod bulk_deletions;
 pub mod clock;
 mod decimal;
 pub mod duration;
+pub mod erasure;
 pub mod failpoint;
 pub mod frames;
 pub mod ids;

@@ -43,7 +43,8 @@ pub enum RangeAction {
     },
     /// Deletes all rows, except those that the same transaction writes.
     Delete,
-    /// Like [`RangeAction::Delete`], but also removes the history of the rows.
+    /// Removes all versions of the rows, even those that the same transaction writes, and fires no
+    /// triggers. The slice must contain all rows in the key range. See [`crate::erasure`].
     Erase,
     /// Makes other writes to the range wait, so that a hold can succeed. Replaces an earlier pause
     /// for the same staging.

@@ -76,6 +76,10 @@ system_tables! {
     RANGES = 23,
     /// The [writes](crate::ranges::StagedWrite) that wait for a range operation to apply them.
     STAGED_WRITES = 24,
+    /// The [erasures](crate::erasure::Erasure) that this cell has committed.
+    ERASURES = 25,
+    /// The [progress](crate::erasure::ErasureStatus) of each erasure.
+    ERASURE_PROGRESS = 26,
     /// The latest change to the schema and to each catalog key, for point-in-time recovery.
     CATALOG_HISTORY = 28,
     /// The first ID of a [partitioned](crate::partition) table. These tables belong to users.

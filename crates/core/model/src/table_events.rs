@@ -6,12 +6,14 @@
 //! describes the design.
 
 use crate::apps::{QueueId, Trigger};
+use crate::erasure::ErasedHistory;
 use crate::index::Index;
 use crate::system_tables::MARKERS;
-use crate::{ContentType, Slice, TableId, TxClock, Value};
+use crate::{ContentType, KeyRange, Slice, TableId, TxClock, Value};
 use bytes::{Buf, BufMut, Bytes};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 named! {
     /// The kind of table event. The variant order is part of the marker format.
@@ -32,6 +34,9 @@ named! {
         /// The table's configuration is replaced with the [`TableConfig`] stored in the marker's
         /// value.
         Configured = "configured",
+        /// The versions that the [`ErasedHistory`] in the marker's value describes are erased.
+        /// Requires cell version 0.10.
+        Erased = "erased",
     }
 }
 
@@ -131,6 +136,8 @@ pub struct TableState {
     triggers: BTreeMap<u32, u32>,
     /// The latest configuration, and its timestamp.
     config: (TxClock, TableConfig),
+    /// The erased versions, and the timestamp of the latest erasure.
+    erased: (TxClock, Arc<ErasedHistory>),
 }
 
 impl TableState {
@@ -149,6 +156,38 @@ impl TableState {
         Some(rest)
     }
 
+    /// Applies the value of a [`TableEvent::Erased`] marker. Returns the remaining bytes, or `None`
+    /// if the value is malformed.
+    pub fn merge_erased<'a>(&mut self, value: &'a [u8], time: TxClock) -> Option<&'a [u8]> {
+        let (erased, rest) = postcard::take_from_bytes(value).ok()?;
+        Arc::make_mut(&mut self.erased.1).merge(&erased, time);
+        self.erased.0 = self.erased.0.max(time);
+        Some(rest)
+    }
+
+    /// Erases all versions of a key range up to this timestamp.
+    pub fn erase(&mut self, keys: &KeyRange, time: TxClock) {
+        Arc::make_mut(&mut self.erased.1).add(keys, time);
+        self.erased.0 = self.erased.0.max(time);
+    }
+
+    /// The erased versions.
+    #[inline]
+    pub fn erased(&self) -> &ErasedHistory {
+        &self.erased.1
+    }
+
+    /// When versions were last erased; zero if never.
+    pub fn last_erased(&self) -> TxClock {
+        self.erased.0
+    }
+
+    /// Discards the ranges that were erased up to this timestamp, whose versions must be gone.
+    /// Returns whether there were any.
+    pub fn forget_erased(&mut self, until: TxClock) -> bool {
+        self.erased.1.without_ranges_until(until).map(|rest| self.erased.1 = Arc::new(rest)).is_some()
+    }
+
     /// The configuration in effect.
     pub fn config(&self) -> &TableConfig {
         &self.config.1
@@ -161,7 +200,11 @@ impl TableState {
 
     /// The value for one of this state's [markers](TableState::markers).
     pub fn value_of(&self, marker: &Marker) -> Value {
-        if marker.event == TableEvent::Configured { self.config().value() } else { Marker::value() }
+        match marker.event {
+            TableEvent::Configured => self.config().value(),
+            TableEvent::Erased => self.erased().value(),
+            _ => Marker::value(),
+        }
     }
 
     /// The markers that reproduce this state, with their timestamps.
@@ -196,7 +239,7 @@ impl TableState {
                 let state = self.triggers.entry((fence >> 32) as u32).or_default();
                 *state = (fence as u32).max(*state);
             }
-            TableEvent::Configured => {}
+            TableEvent::Configured | TableEvent::Erased => {}
             TableEvent::Dropped => self.dropped = self.dropped.max(time),
             TableEvent::Restored => self.restored = self.restored.max(time),
             TableEvent::Purged => {
@@ -218,7 +261,7 @@ impl TableState {
         latest
             .into_iter()
             .chain(emptied)
-            .chain([(Configured, self.configured())])
+            .chain([(Configured, self.configured()), (Erased, self.last_erased())])
             .filter(|(_, time)| *time != TxClock::ZERO)
     }
 
@@ -251,14 +294,14 @@ impl TableState {
         1 < passed
     }
 
-    /// Encodes the state as `| { event u8 | time or fence u64 le | optional configuration } … |`.
+    /// Encodes the state as `| { event u8 | time or fence u64 le | value, if it has one } … |`.
     pub fn encode(&self) -> Bytes {
         let mut out = Vec::new();
         for (marker, time) in self.markers(MARKERS) {
             out.put_u8(marker.event as u8);
             out.put_u64_le(time.0.max(marker.fence));
-            if marker.event == TableEvent::Configured {
-                out.put(self.config().value().bytes);
+            if matches!(marker.event, TableEvent::Configured | TableEvent::Erased) {
+                out.put(self.value_of(&marker).bytes);
             }
         }
         out.into()
@@ -271,6 +314,7 @@ impl TableState {
             let number = encoded.try_get_u64_le().ok()?;
             match *TableEvent::ALL.get(usize::from(event))? {
                 TableEvent::Configured => encoded = state.configure(encoded, TxClock(number))?,
+                TableEvent::Erased => encoded = state.merge_erased(encoded, TxClock(number))?,
                 event => state.record(event, number, TxClock(number)),
             }
         }

@@ -277,6 +277,15 @@ pub trait Engine: Send + Sync + 'static {
         Ok(())
     }
 
+    /// Makes [`Engine::get`] stop returning the values that compactions have dropped.
+    fn clear_row_cache(&self) {}
+
+    /// Whether any file that has been replaced is still on disk, for example because a view holds
+    /// it. May be true while a checkpoint or compaction completes. Blocks briefly.
+    fn has_obsolete_files(&self) -> Result<bool, EngineError> {
+        Ok(false)
+    }
+
     /// Begins a bulk load, which bypasses the write buffers. The engine must be empty.
     ///
     /// # Errors

@@ -14,8 +14,8 @@
 //! To read the code, start with [`mod@error`] and the on-disk format (`record`, `segment`,
 //! `control`). Continue with recovery (`recover`), in-memory state (`group`, `placement`,
 //! `sync_times`), and the running log (`shared`, `writer`, `segment_recycler`, `open`, `read`,
-//! `rewrite`). Finish with the alternatives to the writer thread (`inline_write`, `manual_driver`)
-//! and [`mod@report`].
+//! `rewrite`, `scrub`). Finish with the alternatives to the writer thread (`inline_write`,
+//! `manual_driver`) and [`mod@report`].
 
 mod control;
 pub mod error;
@@ -29,6 +29,7 @@ mod record;
 mod recover;
 pub mod report;
 mod rewrite;
+mod scrub;
 mod segment;
 mod segment_recycler;
 mod shared;

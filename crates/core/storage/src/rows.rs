@@ -15,7 +15,9 @@ mod chunk;
 mod codec;
 mod compression;
 mod digest;
+mod erasure;
 mod extract;
+mod gaps;
 mod garbage;
 mod header;
 mod meta;
@@ -221,6 +223,9 @@ struct Inner {
     garbage: Mutex<Garbage>,
     census: Mutex<census::Census>,
     time_index: Mutex<time_index::TimeIndex>,
+    gaps: Mutex<gaps::Gaps>,
+    /// The timestamp up to which [`Rows::scrub`] has removed the erased versions.
+    scrubbed: AtomicU64,
     /// Held while [`Rows::reclaim`] runs.
     reclaiming: Mutex<()>,
 }
@@ -263,6 +268,8 @@ impl Rows {
             ends: AtomicU64::new(1),
             garbage: Mutex::new(Garbage::new(empty)),
             census: Mutex::new(census::Census::new(empty)),
+            gaps: Mutex::default(),
+            scrubbed: AtomicU64::new(0),
             reclaiming: Mutex::default(),
         };
         Ok(Rows { inner: Arc::new(inner) })
@@ -293,6 +300,9 @@ impl Rows {
         };
         let damaged = |e| RowsError::undecodable(Keyspace::Head, &head_key, e);
         let (time, live) = codec::decode_stamp(&head).map_err(damaged)?;
+        if removals.was_erased_by(key, time, at) {
+            return Ok((Latest::default(), head.len()));
+        }
         if live && let Some(Version { time, info, .. }) = removals.deletion(key, time, at) {
             return Ok((Latest { time, origin: info.origin, ..Latest::default() }, head.len()));
         }
@@ -341,6 +351,9 @@ impl Rows {
         let Some(head) = self.engine().get(Keyspace::Head, &head_key)? else { return Ok(None) };
         let entry = decode_head(&head).map_err(|e| RowsError::undecodable(Keyspace::Head, &head_key, e))?;
         let time = entry.stamp;
+        if removals.was_erased_by(key, time, at) {
+            return Ok(None);
+        }
         Ok(Some(removals.apply(key, entry.into_version(time, &head), at)))
     }
 
@@ -385,12 +398,13 @@ impl Rows {
 
     /// The newest version at or before `at`, if there is one; its value shares the engine's memory.
     ///
-    /// If the row was deleted at or before the horizon (the oldest readable timestamp), it appears
-    /// never to have been written. Fails with [`RowsError::Gone`] if `at` is outside the retention
-    /// window.
+    /// If the row was erased, or was deleted at or before the horizon (the oldest readable
+    /// timestamp), it appears never to have been written. Fails with [`RowsError::Gone`] if `at` is
+    /// outside the retention window.
     pub fn read(&self, table: TableId, key: &[u8], at: TxClock) -> Result<Option<Version>, RowsError> {
         let removals = self.readable(table, at, |range| range.contains(table, key))?;
-        let found = self.look_up(table, key, at)?.map(|version| removals.apply(key, version, at).seen_at(at));
+        let found = self.look_up(table, key, at)?.filter(|version| !removals.is_erased(key, version.time));
+        let found = found.map(|version| removals.apply(key, version, at).seen_at(at));
         // Check after the lookup, in case the horizon advanced concurrently and the version was
         // dropped.
         let oldest = self.check_horizon(table, at)?;

@@ -67,6 +67,12 @@ const KEEP_HOST: Parameter = Parameter::query(
 const REQUIRED_PLAN: Parameter = Parameter::query("plan", "The ID of the confirmed plan.").required();
 const TOKEN_ID: Parameter = Parameter::query("id", "The ID of a token.");
 const USER: Parameter = Parameter::query("user", "The name of a user.");
+const TABLES: Parameter =
+    Parameter::query("tables", "The names of the tables, separated by commas.").required();
+const FIRST_KEY: Parameter = Parameter::query("key", "The first key of the range.");
+const END_KEY: Parameter = Parameter::query("end", "The first key after the range.");
+const ALL_ROWS: Parameter = Parameter::query("all", "Erase every row. This flag needs no value.");
+const ERASURE: Parameter = Parameter::path("erasure", "The ID of the erasure.");
 const PLAIN: &str = "text/plain";
 
 /// This crate's entries in the route table.
@@ -220,6 +226,16 @@ pub(crate) fn routes() -> Vec<Route> {
             (202, "Space is being reclaimed; GET returns the progress."),
         ])
         .returns(JSON, "Reclaim"),
+        Route::new(ADMIN, READ, &["/admin/erasures"], SCHEMA, |r| Box::pin(tables::erasure::list(r.view)))
+            .summary("List the erasures with their progress, oldest first."),
+        Route::new(ADMIN, &[Post], &["/admin/erasures"], SCHEMA, |r| Box::pin(tables::erasure::post(r.view, r.query)))
+            .summary("Erase all versions of a key range in one or more tables.")
+            .parameters(&[TABLES, PREFIX, FIRST_KEY, END_KEY, ALL_ROWS])
+            .responses(&[(202, "The rows are unreadable, and are being removed from the disks.")]),
+        Route::new(ADMIN, READ, &["/admin/erasures/{erasure}"], SCHEMA, |r| Box::pin(tables::erasure::get(r.view, r.name)))
+            .summary("Get an erasure and its progress.")
+            .parameters(&[ERASURE])
+            .label("erasure"),
         Route::new(ADMIN, READ, &["/admin/status"], Needs::OneOf(&[Observe, Operate]), |r| Box::pin(status::status(r.view)))
             .summary("Get the status of the cell: its peers, cohorts, data moves and catalog.")
             .refreshes_catalog(),

@@ -1,6 +1,8 @@
 //! `/admin/tables` lists the tables, and `/admin/tables/{table}/reclaim` frees the disk space used
 //! by a table's deleted data. `skein table` parses the responses with the same types.
 
+pub(crate) mod erasure;
+
 use crate::Tables;
 use http::StatusCode;
 use skein_api::status::PeerReclaim;

@@ -304,7 +304,16 @@ impl Session {
                     Err(error) if error == Error::STALE_ACCESS && Instant::now() < deadline => {
                         self.port.etcd.cell.refresh(deadline).await?
                     }
-                    result => break result?,
+                    result => {
+                        // The erasure is repeated if a retry finds the revision compacted.
+                        if let Request::Compact(to) = &*request
+                            && to.physical
+                            && result.as_ref().err().is_none_or(|error| *error == Error::COMPACTED)
+                        {
+                            self.space.erase_before(to.revision, deadline).boxed().await?;
+                        }
+                        break result?;
+                    }
                 }
             };
             if let Response::Lease(lease) = &response

@@ -2,6 +2,7 @@
 //! appends, and resumable uploads.
 
 mod download;
+mod erasure;
 mod permissions;
 mod query;
 mod ranges;
@@ -38,6 +39,12 @@ const TRANSFER_BYTES: usize = 4 * CHUNK_BYTES;
 /// Starts the jobs, and registers the request handlers for large values and indexes with a server.
 pub fn install(cell: &Cell, server: &mut Extensions) {
     crate::start(cell);
+    cell.add_eraser("large values and indexes", skein_cell::ErasureStage::Rows, |cell, erasure| {
+        Box::pin(erasure::erase(cell, erasure))
+    });
+    // By then, all features have added their erasers.
+    let erasing = cell.clone();
+    server.on_start.push(Box::new(move |_| erasing.start_erasing()));
     server.values = Some(Box::new(Handlers));
 }
 

@@ -13,6 +13,7 @@ pub mod atlas;
 pub mod audit;
 pub mod client;
 pub mod clock;
+pub mod erase;
 pub mod error;
 pub mod export;
 pub mod geo;

@@ -111,7 +111,7 @@ async fn get_latest(row: &RowArgs) -> Result<Exit, CliError> {
     Ok(Exit::Done)
 }
 
-fn percent_encoded(key: &OsStr) -> String {
+pub(crate) fn percent_encoded(key: &OsStr) -> String {
     key.as_encoded_bytes().iter().map(|byte| format!("%{byte:02X}")).collect()
 }
 

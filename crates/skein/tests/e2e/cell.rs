@@ -10,6 +10,7 @@ mod balance;
 mod commands;
 mod dashboards;
 mod demo;
+mod erasure;
 mod etcd;
 mod finding;
 mod geo;

@@ -69,7 +69,9 @@ impl Tables {
             match deed {
                 Deed::Event(TableEvent::Restored) => dropped = false,
                 Deed::Event(TableEvent::Purged) => (rows, dropped) = (Contents::new(), false),
-                Deed::Event(TableEvent::Fenced | TableEvent::Triggered | TableEvent::Configured) => {}
+                Deed::Event(
+                    TableEvent::Fenced | TableEvent::Triggered | TableEvent::Configured | TableEvent::Erased,
+                ) => {}
                 _ if dropped => return Err(format!("{deed:?} was committed at {time} in a dropped table")),
                 Deed::Event(TableEvent::Dropped) => dropped = true,
                 Deed::Event(TableEvent::Emptied) => rows.clear(),

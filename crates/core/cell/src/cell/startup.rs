@@ -117,6 +117,7 @@ impl Cell {
             issued: Default::default(),
             client,
             reclaims: Reclaims::default(),
+            erasing: Default::default(),
             gossip,
             facts: Default::default(),
             jobs: Default::default(),
@@ -193,6 +194,7 @@ impl Cell {
         peer.start_job(tasks::log_reclaim::ReclaimLog::default(), OnStop::Finish);
         peer.start_job(tasks::retention::ApplyRetention::default(), OnStop::Finish);
         peer.start_job(tasks::reclaim::ReclaimSpace::default(), OnStop::Finish);
+        peer.start_job(tasks::scrub::ScrubDisks::default(), OnStop::Finish);
         peer.start_job(tasks::expiry::ExpireRows::default(), OnStop::Finish);
         peer.start_job(tasks::ranges::FinishRanges::default(), OnStop::Finish);
         peer.start_job(tasks::census::CountRows, OnStop::Finish);

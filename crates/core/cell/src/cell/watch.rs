@@ -30,7 +30,7 @@ use futures_util::future::{BoxFuture, join_all};
 use live::{Live, Moved, Pull};
 use skein_cohort::{Changes, ChangesAt, RequestError, Watched};
 use skein_model::probe::{self, Probe};
-use skein_model::{Order, Pick, Slice, TableId, TxClock, Window};
+use skein_model::{KeyRange, Order, Pick, Slice, TableId, TxClock, Window};
 use skein_storage::rows::{ScanRow, ScanSpec};
 use std::time::Duration;
 use tokio::time::Instant;
@@ -86,6 +86,10 @@ pub struct Watch {
     stage: Stage,
     /// Whether the last pass failed to catch up with the buffered changes.
     pass_again: bool,
+    /// Set by [`Watch::end_at_erasures`].
+    erasures_of: Option<Cell>,
+    /// The timestamp after which the current pass must report all deletions.
+    passing_since: TxClock,
     _count: Counted,
 }
 
@@ -259,8 +263,19 @@ impl Cell {
             };
             let said = Instant::now();
             let _count = Counted::new();
-            let mut watch =
-                Watch { source, closed, said, rows_since: false, stage, pass_again: false, _count };
+            // A watch from timestamp zero has seen no rows that were erased before it began.
+            let passing_since = if since == TxClock::ZERO { self.current_time() } else { since };
+            let mut watch = Watch {
+                source,
+                closed,
+                said,
+                rows_since: false,
+                stage,
+                pass_again: false,
+                erasures_of: None,
+                passing_since,
+                _count,
+            };
             if watch.closed.is_none() {
                 // Emit the first closed timestamp immediately, so that the client knows from which
                 // point it will receive every write.
@@ -310,6 +325,29 @@ impl Watch {
         &self.source.meter
     }
 
+    /// Makes the watch fail with [`RequestError::Gone`] instead of omitting the deletion of rows
+    /// that were erased. Only a watch that is up to date receives those deletions.
+    pub async fn end_at_erasures(mut self, cell: &Cell) -> Result<Watch, RequestError> {
+        self.erasures_of = Some(cell.clone());
+        if matches!(self.stage, Stage::Passing(_)) {
+            self.check_erasures(TxClock::MAX).await?;
+        }
+        Ok(self)
+    }
+
+    /// Fails if the current pass, up to this timestamp, has omitted an erasure.
+    async fn check_erasures(&mut self, until: TxClock) -> Result<(), RequestError> {
+        let Some(cell) = &self.erasures_of else { return Ok(()) };
+        let Watched { table, key, end, .. } = &self.source.watched;
+        let watched = KeyRange { start: key.clone(), end: end.clone() };
+        let erasures = cell.erasures_since(self.passing_since, Instant::now() + SETTLE_WITHIN).await?;
+        let omitted = erasures.iter().rfind(|erasure| {
+            erasure.time <= until
+                && erasure.ranges.iter().any(|(of, keys)| of == table && keys.overlaps(&watched))
+        });
+        omitted.map_or(Ok(()), |erasure| Err(RequestError::Gone { oldest: erasure.time }))
+    }
+
     /// Waits for the next event. Returns at most `rows_max` versions, and about `bytes_max` bytes.
     ///
     /// Cancel safe.
@@ -337,6 +375,7 @@ impl Watch {
                         return Ok(WatchEvent::Rows(rows));
                     }
                     let until = pass.until();
+                    self.check_erasures(until).await?;
                     self.stage = Stage::Following(self.source.follow(until));
                     return Ok(self.close(until));
                 }
@@ -369,6 +408,7 @@ impl Watch {
                             }
                             self.stage =
                                 Stage::Passing(self.source.pass(from, Instant::now() + SETTLE_WITHIN).await?);
+                            self.passing_since = from;
                             if self.closed < Some(from) {
                                 return Ok(self.close(from));
                             }

@@ -64,6 +64,10 @@ impl PeerState {
             let ask = wire::decode("space reclamation request", &request.body).map_err(refused);
             Box::pin(async move { encode(&peer.reclaim_here(ask?)) })
         });
+        self.register(Service::Scrub, |peer, request| {
+            let ask = wire::decode("scrub request", &request.body).map_err(refused);
+            Box::pin(async move { encode(&peer.erasing.request(ask?)) })
+        });
         self.register(Service::ReadyToLead, |peer, request| {
             let ask = wire::decode("leadership request", &request.body).map_err(refused);
             Box::pin(async move { encode(&peer.is_ready_to_lead(ask?).await) })

@@ -7,6 +7,7 @@ use crate::peer::client::PeerClient;
 use crate::peer::clocks::Clocks;
 use crate::peer::disk_health::DiskHealth;
 use crate::peer::drives::DriveSet;
+use crate::peer::erasure::Erasing;
 use crate::peer::facts::PublishedFacts;
 use crate::peer::follower_reads::FollowerReadDemand;
 use crate::peer::gossip::Gossip;
@@ -67,6 +68,7 @@ pub(crate) struct PeerState {
     pub(crate) rebuilds: Rebuilds,
     pub(crate) client: PeerClient,
     pub(crate) reclaims: Reclaims,
+    pub(crate) erasing: Erasing,
     pub(crate) gossip: Gossip,
     pub(crate) facts: PublishedFacts,
     pub(crate) jobs: Jobs,

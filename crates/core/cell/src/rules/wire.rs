@@ -17,6 +17,7 @@
 //! Mark         number and ID: (u64, u64)      none
 //! Recovery     RecoveryStep                   PeerSurvey, or ()
 //! ReadyToLead  (RaftGroupId, u64)             bool
+//! Scrub        ScrubRequest                   ScrubProgress
 //! ```
 
 use crate::rules::api::TxStatus;
@@ -67,6 +68,8 @@ pub enum Service {
     ReadyToLead = 13,
     /// Requests for the writer of an etcd space.
     Etcd = 14,
+    /// Requests to remove erased data from a peer's disks. Requires cell version 0.10.
+    Scrub = 15,
 }
 
 /// The maximum number of rows in a scan chunk.
@@ -589,6 +592,24 @@ pub(crate) struct AskReclaim {
     pub(crate) table: TableId,
     /// Whether to start a reclaim now.
     pub(crate) begin: bool,
+}
+
+/// Asks a peer to remove erased data from its disks; see [`Service::Scrub`].
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) struct ScrubRequest {
+    /// The scrub covers everything that was erased up to this timestamp.
+    pub(crate) until: TxClock,
+    /// It also covers the catalog's contents before this version.
+    pub(crate) catalog: u64,
+}
+
+/// The response to a [`ScrubRequest`].
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct ScrubProgress {
+    /// The timestamp of the latest request that is complete.
+    pub(crate) until: TxClock,
+    /// What delays a later request.
+    pub(crate) waiting_for: Option<String>,
 }
 
 /// The [`Failure`] codes shared by all services.

@@ -32,7 +32,8 @@ impl Job for ExpireRows {
     async fn step(&mut self, cell: &Cell, report: &JobReport) -> JobResult {
         let peer = &cell.peer;
         let began = Instant::now();
-        let starts_again = *self.start_again.get_or_insert(began + START_AGAIN) <= began;
+        let starts_again = *self.start_again.get_or_insert(began + START_AGAIN) <= began
+            && !self.reached.values().any(ExpiryCursor::is_behind);
         if starts_again {
             self.reached.clear();
         }
@@ -43,8 +44,10 @@ impl Job for ExpireRows {
             async move {
                 let draw = |anchor| TxId::draw_at(peer.wall(), peer.random.random_bytes(), anchor);
                 let mut deleted = 0;
-                match cohort.delete_expired(&mut cursor, draw, || Instant::now() + WITHIN, &mut deleted).await
-                {
+                let done =
+                    cohort.delete_expired(&mut cursor, draw, || Instant::now() + WITHIN, &mut deleted).await;
+                let is_behind = done.is_ok() && cursor.is_behind();
+                match done {
                     // The cohort has changed or is overloaded. The next round resumes the work.
                     Ok(())
                     | Err(RequestError::NotLeader { .. } | RequestError::Moved { .. })
@@ -52,17 +55,19 @@ impl Job for ExpireRows {
                     Err(error) => report.error(format!("group {group}: {error}")),
                 }
                 metrics::counter!("skein_rows_expired_total").increment(deleted);
-                (group, cursor)
+                (group, cursor, is_behind)
             }
         });
         // One slow cohort must not delay the others.
-        self.reached = join_all(rounds.collect::<Vec<_>>()).await.into_iter().collect();
+        let rounds = join_all(rounds.collect::<Vec<_>>()).await;
+        let is_behind = rounds.iter().any(|(.., is_behind)| *is_behind);
+        self.reached = rounds.into_iter().map(|(group, cursor, _)| (group, cursor)).collect();
         if starts_again {
             // Scale the rescan interval with its cost. Rows of emptied and dropped tables stay in
             // the expiry list for a long time, so there may be many to scan.
             self.start_again = Some(began + START_AGAIN.max(100 * began.elapsed()));
         }
-        Ok(Next::Every(PERIOD))
+        Ok(if is_behind { Next::Again } else { Next::Every(PERIOD) })
     }
 }
 

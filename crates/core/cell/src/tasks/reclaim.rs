@@ -226,7 +226,7 @@ impl Job for ReclaimSpace {
 
 /// Checkpoints the replica's store, and then runs an operation on the store, using a blocking
 /// thread.
-async fn after_checkpoint<T: Send + 'static>(
+pub(super) async fn after_checkpoint<T: Send + 'static>(
     cohort: &Cohort,
     work: impl FnOnce() -> Result<T, RowsError> + Send + 'static,
 ) -> Result<T, String> {
@@ -237,7 +237,7 @@ async fn after_checkpoint<T: Send + 'static>(
 
 /// Returns the size statistics of a replica's store. Waits if the store is currently writing table
 /// files.
-async fn stats(cohort: &Cohort) -> EngineStats {
+pub(super) async fn stats(cohort: &Cohort) -> EngineStats {
     let rows = cohort.rows();
     skein_storage::blocking(move || rows.stats()).await.unwrap_or_default()
 }

@@ -156,6 +156,10 @@ impl Cohort {
                 return Ok((out, Some(cut)));
             }
             let found = rows.read(table, &key, time).map_err(|e| self.rows_error(e))?;
+            // Of an erased row, a watcher gets only the deletion that the erasure has written.
+            if found.is_none() && time < rows.erased_until(table, &key) {
+                continue;
+            }
             // If the version is missing, it was a tombstone that is being garbage-collected, so
             // report a deletion.
             let version = found.filter(|version| version.time == time);

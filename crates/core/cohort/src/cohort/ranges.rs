@@ -14,8 +14,8 @@ use skein_model::access::UserNumber;
 use skein_model::ranges::{PendingRange, PendingRanges, StagedWrite};
 use skein_model::system_tables::STAGED_WRITES;
 use skein_model::{
-    Attachment, KeyRange, RangeAction, RangeOp, RowOp, TableId, Transaction, TxClock, TxId, TxOutcome,
-    WriteOp, row_hash,
+    Attachment, Expect, KeyRange, Precedes, RangeAction, RangeOp, RowOp, SiteId, TableId, Transaction,
+    TxClock, TxId, TxOutcome, WriteOp, row_hash,
 };
 use skein_storage::blocking;
 use skein_storage::rows::{LiveHeads, Rows, RowsError};
@@ -220,7 +220,7 @@ fn is_being_written(table: TableId) -> RequestError {
 }
 
 /// Whether an operation of a transaction must wait for a pending operation.
-fn delays(pending: &PendingRange, op: &RowOp, now: TxClock) -> bool {
+pub(super) fn delays(pending: &PendingRange, op: &RowOp, now: TxClock) -> bool {
     let range = op.range();
     let action = range.as_ref().map(|range| &range.action);
     let conflicts = match (&pending.op.action, action) {
@@ -251,7 +251,10 @@ fn backdated(range: &PendingRange, op: RowOp) -> RowOp {
 fn deletions(range: &PendingRange, keys: Vec<Bytes>) -> Batch {
     let delete = |key| {
         let op = RowOp { origin: range.info.origin, ..RowOp::new(range.op.table, key, WriteOp::Delete) };
-        vec![backdated(range, op)]
+        let mut op = backdated(range, op);
+        // An event would be a copy of the erased key.
+        op.attached.extend((range.op.action == RangeAction::Erase).then_some(Attachment::NoTriggers));
+        vec![op]
     };
     Batch { rows: keys.into_iter().map(delete).collect(), author: range.info.author }
 }
@@ -286,6 +289,11 @@ fn next_batch(
         if written.insert(key.clone()) {
             let op = RowOp::new(*table, key, value.map_or(WriteOp::Delete, WriteOp::Update));
             let mut op = backdated(range, RowOp { ttl, origin: origin.or(range.info.origin), ..op });
+            // A replicated write is subject to last-writer-wins, like any other.
+            if origin.is_some() {
+                let rules = Precedes { home: SiteId::UNKNOWN, lists_conflict: true, needs_history: false };
+                (op.expect, op.or_skip) = (vec![Expect::Precedes(rules)], true);
+            }
             op.attached.extend((!fires_triggers).then_some(Attachment::NoTriggers));
             ops.push(op);
         }

@@ -293,9 +293,9 @@ pub(super) fn check_not_forgotten(rows: &Rows, op: &RowOp) -> Result<(), Request
 }
 
 /// The timestamp that a condition is checked against, normally that of the row's latest version. If
-/// the row has no versions, a tombstone at or before the horizon may have been garbage-collected. A
-/// client that read an older version (rather than a missing row, at timestamp zero) must detect the
-/// deletion.
+/// the row has no versions, it may have been erased, or a tombstone at or before the horizon may
+/// have been garbage-collected. A client that read an older version (rather than a missing row, at
+/// timestamp zero) must detect the deletion.
 pub(super) fn latest_possible(
     rows: &Rows,
     found: TxClock,
@@ -307,7 +307,9 @@ pub(super) fn latest_possible(
     // compaction has removed it.
     let found = if !live && found <= rows.horizon(op.table) { TxClock::ZERO } else { found };
     match condition.or_else(|| condition_of(op, None)) {
-        Some(seen) if found == TxClock::ZERO && seen != TxClock::ZERO => rows.horizon(op.table),
+        Some(seen) if found == TxClock::ZERO && seen != TxClock::ZERO => {
+            rows.horizon(op.table).max(rows.erased_until(op.table, &op.key))
+        }
         _ => found,
     }
 }

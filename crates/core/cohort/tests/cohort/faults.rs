@@ -10,6 +10,7 @@ mod clocks;
 mod closing;
 mod crashes;
 mod cuts;
+mod expiry;
 mod fsync;
 mod handoff;
 mod journal;

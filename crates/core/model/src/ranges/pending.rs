@@ -46,6 +46,16 @@ impl PendingRanges {
             .find(|range| written < range.time && range.op.action.deletes() && range.op.contains(table, key))
     }
 
+    /// The timestamp of the latest erasure of a row up to `at`, or zero.
+    pub fn erasure_of(&self, table: TableId, key: &[u8], at: TxClock) -> TxClock {
+        let erasures = self.iter().filter(|range| range.op.action == RangeAction::Erase && range.time <= at);
+        erasures
+            .filter(|range| range.op.contains(table, key))
+            .map(|range| range.time)
+            .max()
+            .unwrap_or_default()
+    }
+
     /// The state after a range operation has committed.
     pub fn after(&self, new: PendingRange) -> PendingRanges {
         let is_replaced = |old: &PendingRange| match (&old.op.action, &new.op.action) {

@@ -46,20 +46,28 @@ pub struct StagedWrite {
 impl StagedWrite {
     /// The operation that stages the write, in the cohort of its row.
     ///
-    /// `| staging u128 be | postcard: key, deletes, TTL, origin | placement |`
+    /// `| staging u128 be | postcard: key, table, deletes, TTL, origin | placement |`
     pub fn stage(self, staging: StagingId, table: TableId) -> RowOp {
         let mut key = staging.0.to_be_bytes().to_vec();
         // Writing to memory cannot fail.
-        let _ = postcard::to_extend(&(&self.key, self.value.is_none(), self.ttl, self.origin), &mut key);
+        let _ =
+            postcard::to_extend(&(&self.key, table, self.value.is_none(), self.ttl, self.origin), &mut key);
         let key = place(STAGED_WRITES, key, row_hash(table, &self.key));
         let value = self.value.unwrap_or_else(Marker::value);
         RowOp { ttl: Some(StagingId::KEPT), ..RowOp::new(STAGED_WRITES, key, WriteOp::Update(value)) }
     }
 
+    /// The table and the key of the row that a row of [`STAGED_WRITES`] is for.
+    pub fn row_of(staged_key: &[u8]) -> Option<(TableId, Bytes)> {
+        let ((key, table), _) = postcard::take_from_bytes::<(Bytes, TableId)>(staged_key.get(16..)?).ok()?;
+        Some((table, key))
+    }
+
     /// Decodes a row of [`STAGED_WRITES`].
     pub fn decode(key: &[u8], value: Value) -> Option<StagedWrite> {
-        let ((key, deletes, ttl, origin), _placement) =
-            postcard::take_from_bytes::<(Bytes, bool, Option<Ttl>, Option<Origin>)>(key.get(16..)?).ok()?;
+        let ((key, _, deletes, ttl, origin), _placement) =
+            postcard::take_from_bytes::<(Bytes, TableId, bool, Option<Ttl>, Option<Origin>)>(key.get(16..)?)
+                .ok()?;
         Some(StagedWrite { key, value: (!deletes).then_some(value), ttl, origin })
     }
 }

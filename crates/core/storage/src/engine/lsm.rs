@@ -107,6 +107,8 @@ pub struct LsmEngine {
 struct LsmShared {
     /// Identifies the engine within its pool.
     number: u64,
+    /// Identifies the engine's entries in the row cache.
+    cache_number: AtomicU64,
     core: Arc<Core>,
     /// The number of [`LsmEngine`] handles. The pool's threads serve this store while the count is
     /// non-zero.
@@ -310,6 +312,7 @@ impl LsmShared {
         let position = read_position(&trees[Keyspace::Meta.slot()], dir)?;
         let shared = Arc::new(LsmShared {
             number: core.number_engine(),
+            cache_number: AtomicU64::new(core.number_engine()),
             blobs: RwLock::new(Arc::new(blobs::open(dir, &core.files)?)),
             collecting: Mutex::default(),
             dead_pointers: AtomicU64::new(0),
@@ -498,7 +501,7 @@ impl LsmShared {
     fn stored_head(&self, key: &[u8], memoises: bool) -> Result<Option<Bytes>, EngineError> {
         let found = self.images[Keyspace::Head.slot()].get(key, |tables| {
             let (newest, id) = (&self.core.newest, (self.number, tables.version));
-            if let Some(value) = newest.get(self.number, key) {
+            if let Some(value) = newest.get(self.cache_number.load(Ordering::Acquire), key) {
                 return Ok(Some(value));
             }
             let value = match newest.memo.take(id, key) {
@@ -693,6 +696,14 @@ impl Engine for LsmEngine {
     ) -> Result<(), EngineError> {
         let done = self.shared.delete_dead_files(keyspace, prefix, &dead);
         done.map_err(|e| self.shared.compaction_error(keyspace, e))
+    }
+
+    fn clear_row_cache(&self) {
+        self.shared.cache_number.store(self.shared.core.number_engine(), Ordering::Release);
+    }
+
+    fn has_obsolete_files(&self) -> Result<bool, EngineError> {
+        Ok(self.shared.has_obsolete_tables()? || self.shared.has_obsolete_blob_files()?)
     }
 
     fn load(&self) -> Result<Box<dyn Load>, EngineError> {

@@ -66,6 +66,14 @@ impl Placement {
         Ok(())
     }
 
+    /// Continues in the next segment, and returns whether one was prepared.
+    pub fn skip_segment(&mut self) -> bool {
+        let Some(next) = self.ready.pop_front() else { return false };
+        (self.at, self.end) = (SEGMENT_HEADER + self.state_bytes_max, next.records_end());
+        self.taken.push_back(next);
+        true
+    }
+
     /// Places a record only if it needs no new segment.
     pub fn place_here(&mut self, size: u64) -> bool {
         let fits = self.at + size <= self.end;

@@ -296,7 +296,8 @@ fn free(shared: &Shared, found: &Found) -> Result<(), LogError> {
         let freed = std::mem::replace(&mut queue.kept, needed);
         for kept in freed.into_values() {
             let fits = kept.segment.bytes == shared.options.segment_bytes;
-            if fits && queue.spares.len() < SPARES_MAX {
+            let is_scrubbed = queue.scrubbed_through.is_some_and(|last| kept.segment.generation <= last);
+            if fits && !is_scrubbed && queue.spares.len() < SPARES_MAX {
                 queue.spares.push(kept.segment.name());
                 queue.refusal = None;
             } else {

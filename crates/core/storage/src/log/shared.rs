@@ -33,20 +33,25 @@ pub(super) enum Work {
     Rewrite(Vec<EntryCopy>),
     Vote(Bytes),
     Truncate(Option<u64>),
-    Purge { index: u64, log_id: Bytes },
+    Purge {
+        index: u64,
+        log_id: Bytes,
+    },
     Committed(Bytes),
     Forget,
+    /// Continues in the next segment; see [`super::scrub`].
+    EndSegment,
 }
 
 impl Work {
     fn frees_segments(&self) -> bool {
-        matches!(self, Work::Truncate(_) | Work::Purge { .. } | Work::Forget | Work::Rewrite(_))
+        !matches!(self, Work::Entries(_) | Work::Vote(_) | Work::Committed(_))
     }
 
     /// The record size in bytes, for operations without entries.
     fn single_record_bytes(&self) -> Option<u64> {
         let body = match self {
-            Work::Entries(_) | Work::Rewrite(_) => return None,
+            Work::Entries(_) | Work::Rewrite(_) | Work::EndSegment => return None,
             Work::Vote(blob) | Work::Committed(blob) => blob.len(),
             Work::Truncate(_) => 8,
             Work::Forget => 0,
@@ -121,6 +126,8 @@ pub(super) struct Queue {
     pub kept: BTreeMap<u64, Kept>,
     /// Unused segment files of the right size.
     pub spares: Vec<String>,
+    /// During a [scrub](super::scrub), the last generation that must not be recycled.
+    pub scrubbed_through: Option<u64>,
     pub groups: usize,
     /// The error that stopped the log from accepting operations.
     pub fault: Option<LogError>,
@@ -210,6 +217,10 @@ impl Shared {
                 queue.push(Op { group: group.clone(), id: 0, work: Work::Committed(hint), done: None });
             }
             apply(&mut memory, &work, queue.next_op);
+            if matches!(work, Work::Rewrite(_)) && queue.scrubbed_through.is_some() {
+                // The copies may contain erased data.
+                queue.scrub_all_segments();
+            }
             if matches!(work, Work::Forget) {
                 // Stop reserving space for the group's state, which is omitted from segments
                 // started after this record.
@@ -264,7 +275,7 @@ impl Shared {
     }
 
     /// Requests prepared segments and waits for the segment recycler's next attempt.
-    fn wait_for_segments<'a>(
+    pub fn wait_for_segments<'a>(
         &'a self,
         mut queue: MutexGuard<'a, Queue>,
         segments: usize,
@@ -394,7 +405,7 @@ impl Shared {
         self.wake_all();
     }
 
-    fn wake_all(&self) {
+    pub fn wake_all(&self) {
         self.writer_wakes.notify_all();
         self.keeper_wakes.notify_all();
         self.room_changes.notify_all();
@@ -418,7 +429,7 @@ impl Shared {
 }
 
 impl Queue {
-    fn push(&mut self, mut op: Op) {
+    pub fn push(&mut self, mut op: Op) {
         op.id = self.next_op;
         self.next_op += 1;
         self.times.queued();
@@ -466,7 +477,7 @@ fn apply(memory: &mut GroupMemory, work: &Work, op: u64) {
         Work::Vote(vote) => memory.summary.vote = Some(vote.clone()),
         Work::Truncate(after) => memory.truncate_after(*after),
         Work::Purge { index, log_id } => memory.purge(*index, log_id.clone()),
-        Work::Committed(_) | Work::Rewrite(_) => {}
+        Work::Committed(_) | Work::Rewrite(_) | Work::EndSegment => {}
         Work::Forget => *memory = GroupMemory::default(),
     }
 }
@@ -523,6 +534,7 @@ pub(super) fn queue(
         times: SyncTimes::default(),
         kept,
         spares,
+        scrubbed_through: None,
         groups,
         fault: None,
         closing: false,

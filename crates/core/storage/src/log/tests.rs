@@ -9,6 +9,7 @@ mod inline_writes;
 mod manual_driver;
 mod recycle;
 mod rewrite;
+mod scrub;
 mod space;
 
 use std::collections::BTreeMap;

@@ -275,6 +275,12 @@ impl Writer {
                 self.put_fitting(id, &Body::Forget, 0)?;
                 self.groups.remove(&id);
             }
+            Work::EndSegment => {
+                if self.opening {
+                    self.put_states();
+                }
+                self.begin_next_segment()?;
+            }
         }
         Ok(())
     }

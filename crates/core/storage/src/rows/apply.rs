@@ -281,7 +281,10 @@ impl Rows {
                 None => batch.delete(Keyspace::Meta, meta::undecided_key(id)),
             }
         }
+        let deletions = ranges.iter().filter(|range| range.op.action.deletes());
+        let deletions = Vec::from_iter(deletions.map(|range| (range.op.clone(), range.time)));
         let ranges = self.put_pending_ranges(ranges, &events, &mut batch);
+        let erasures = ranges.as_ref().map_or(Vec::new(), |after| self.finished_erasures(after));
         meta::put_applied(&mut batch, changes.applied.clone());
         if let Some(ownership) = &changes.ownership {
             meta::put_ownership(&mut batch, ownership.clone());
@@ -301,9 +304,9 @@ impl Rows {
             }
             changes.ceiling.filter(|ceiling| meta.ceiling != *ceiling)
         };
-        let concerns_tables = !events.is_empty() || !raises.is_empty();
+        let concerns_tables = !events.is_empty() || !raises.is_empty() || !erasures.is_empty();
         if concerns_tables {
-            self.put_table_states(&events, changes.position, &mut batch, &mut garbage);
+            self.put_table_states(&events, &erasures, changes.position, &mut batch, &mut garbage);
         }
         // This follows the table events, which may have deleted versions that the batch overwrites.
         for (key, value) in batch.past_entries() {
@@ -329,6 +332,10 @@ impl Rows {
         }
         let ends = batch.has(Keyspace::Tx, codec::ENDS);
         inner.engine.write(batch, changes.position)?;
+        lock(&inner.gaps).follow(&changes, deletions);
+        if !changes.raw.is_empty() {
+            inner.scrubbed.store(0, Ordering::Release);
+        }
         if let Some(ranges) = ranges {
             self.publish_pending_ranges(ranges);
         }
@@ -455,7 +462,9 @@ impl Rows {
     }
 
     fn load(&self, key: Bytes) -> Result<Row, RowsError> {
-        let (head, live_since, blob) = match self.head_metadata(&key, false)? {
+        // An erased head must not move to `Past`, which a scrub may have rewritten already.
+        let stored = self.head_metadata(&key, false)?.filter(|(head, _)| !self.is_erased_head(&key, head));
+        let (head, live_since, blob) = match stored {
             None => (None, None, None),
             Some((head, blob)) => {
                 let (time, live) = codec::decode_stamp(&head)

@@ -53,8 +53,10 @@ impl Rows {
 
     /// Whether [`Rows::count_some`] has work to do.
     pub fn needs_count(&self) -> bool {
+        // The rows of a pending deletion would be subtracted twice.
+        let is_settled = self.pending_ranges().is_empty();
         let census = lock(&self.inner.census);
-        census.is_stale || census.counting.is_some()
+        is_settled && (census.is_stale || census.counting.is_some())
     }
 
     /// Advances the count, stopping at the first table that cannot be finished in one chunk.
@@ -70,7 +72,7 @@ impl Rows {
         match counted {
             Ok(count) if count.tables.is_empty() => census.base = Some(count.base),
             Ok(count) => census.counting = Some(count),
-            Err(RowsError::Gone { .. }) => census.is_stale = true,
+            Err(RowsError::Gone { .. } | RowsError::RangePending { .. }) => census.is_stale = true,
             Err(error) => return Err(error),
         }
         Ok(())

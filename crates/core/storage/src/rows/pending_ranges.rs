@@ -6,7 +6,9 @@ use super::{Rows, RowsError, codec, meta};
 use crate::engine::{Keyspace, PartialEntry, WriteBatch};
 use bytes::Bytes;
 use skein_model::ranges::{PendingRange, PendingRanges};
-use skein_model::{KeyRange, Marker, Order, Slice, TableEvent, TableId, TxClock, Value, write_locked};
+use skein_model::{
+    KeyRange, Marker, Order, RangeAction, Slice, TableEvent, TableId, TxClock, Value, write_locked,
+};
 use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::atomic::Ordering;
@@ -61,6 +63,22 @@ impl Rows {
         }
         old.into_keys().for_each(|key| batch.delete(Keyspace::Meta, key));
         (after != before).then_some(after)
+    }
+
+    /// The erasures that end when the pending operations become `after`. A cohort that owns several
+    /// slices has a part for each, and the erasure ends with the last one.
+    pub(super) fn finished_erasures(&self, after: &PendingRanges) -> Vec<PendingRange> {
+        let remains = |range: &PendingRange| {
+            after
+                .iter()
+                .any(|it| (it.time, it.op.table, &it.op.keys) == (range.time, range.op.table, &range.op.keys))
+        };
+        let before = self.pending_ranges();
+        before
+            .iter()
+            .filter(|range| range.op.action == RangeAction::Erase && !remains(range))
+            .cloned()
+            .collect()
     }
 
     /// Shows readers the state that [`Rows::put_pending_ranges`] has written.

@@ -68,7 +68,9 @@ impl Rows {
         }
         let changed_at = |time| HeldRange { changed: Some(time), ..HeldRange::default() };
         let KeyRange { start, end } = &range.keys;
-        if let Some(time) = self.removals(range.table).first_after(since, start, end.as_deref()) {
+        let removals = self.removals(range.table);
+        let removed = removals.first_after(since, start, end.as_deref());
+        if let Some(time) = removed.or_else(|| removals.erasure_after(since, &range.keys)) {
             return Ok(changed_at(time));
         }
         let held = match &range.action {

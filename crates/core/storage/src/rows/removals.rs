@@ -1,14 +1,15 @@
 //! The deletions that readers must apply themselves, because the rows have no tombstones: table
-//! truncations and pending range deletions.
+//! truncations, pending range deletions and erasures.
 
 use super::{Rows, RowsError, Version};
 use skein_model::planted::{self, Bug};
 use skein_model::ranges::PendingRanges;
-use skein_model::{RangeAction, RangeOp, TableId, TableState, TxClock};
+use skein_model::{KeyRange, RangeAction, RangeOp, TableId, TableState, TxClock};
 use std::sync::Arc;
 
-/// The truncations and pending range deletions of one table. Take this snapshot before reading the
-/// rows: a deletion that is missing from it has then already written its tombstones.
+/// The truncations, erasures and pending range deletions of one table. Take this snapshot before
+/// reading the rows: a deletion that is missing from it has then already written its tombstones.
+/// A finished erasure moves from `pending` to `state`, so they are read in that order.
 pub(super) struct Removals {
     table: TableId,
     state: Option<Arc<TableState>>,
@@ -18,7 +19,7 @@ pub(super) struct Removals {
 impl Rows {
     #[inline]
     pub(super) fn removals(&self, table: TableId) -> Removals {
-        Removals { table, state: self.table_state(table), pending: self.pending_ranges() }
+        Removals { table, pending: self.pending_ranges(), state: self.table_state(table) }
     }
 
     /// Like [`Rows::removals`], but fails if the table is dropped, or if staged writes up to `at`
@@ -30,7 +31,7 @@ impl Rows {
         at: TxClock,
         is_read: impl Fn(&RangeOp) -> bool,
     ) -> Result<Removals, RowsError> {
-        let (state, pending) = (self.usable_table(table, at)?, self.pending_ranges());
+        let (pending, state) = (self.pending_ranges(), self.usable_table(table, at)?);
         let mut applying = pending
             .iter()
             .filter(|range| range.time <= at && matches!(range.op.action, RangeAction::Apply { .. }));
@@ -43,6 +44,38 @@ impl Rows {
 }
 
 impl Removals {
+    /// The timestamp up to which a row's versions are erased, or zero. Ignores the pending erasures
+    /// after `at`, which still have to write their tombstones.
+    #[inline]
+    pub(super) fn erased_until(&self, key: &[u8], at: TxClock) -> TxClock {
+        let finished =
+            self.state.as_ref().map_or(TxClock::ZERO, |state| state.erased().until(self.table, key));
+        if self.pending.is_empty() {
+            finished
+        } else {
+            finished.max(self.pending.erasure_of(self.table, key, at))
+        }
+    }
+
+    /// Like [`Removals::is_erased`], but ignores the pending erasures after `at`.
+    #[inline]
+    pub(super) fn was_erased_by(&self, key: &[u8], written: TxClock, at: TxClock) -> bool {
+        let until = self.erased_until(key, at);
+        until != TxClock::ZERO && written <= until
+    }
+
+    /// Whether the version that was written at this timestamp is erased.
+    #[inline]
+    pub(super) fn is_erased(&self, key: &[u8], written: TxClock) -> bool {
+        self.was_erased_by(key, written, TxClock::MAX)
+    }
+
+    /// The timestamp of the latest finished erasure of any of these keys, if it is after `since`.
+    pub(super) fn erasure_after(&self, since: TxClock, keys: &KeyRange) -> Option<TxClock> {
+        let state = self.state.as_ref().filter(|state| since < state.last_erased())?;
+        Some(state.erased().latest_in(keys)).filter(|time| since < *time)
+    }
+
     /// The tombstone for a value that was written at `written`, if it was removed by `at`.
     #[inline]
     pub(super) fn deletion(&self, key: &[u8], written: TxClock, at: TxClock) -> Option<Version> {

@@ -3,12 +3,13 @@
 
 use super::codec::{
     decode_stamp, decode_time, has_origin, made_at, split_end_key, split_head_key, split_past_key,
+    split_past_prefix,
 };
 use super::garbage::{CLIENT_OUTCOMES, Recount, lock};
 use super::origins::{IndexEntry, LOSER};
 use super::outcomes::Lifetime;
 use crate::engine::{DropFilter, FilterUse, Keyspace};
-use skein_model::system_tables::REPLICATED_TOMBSTONES;
+use skein_model::system_tables::{ERASURES, REPLICATED_TOMBSTONES};
 use skein_model::{TableId, TableState, TxClock};
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -30,7 +31,46 @@ impl Horizons {
     /// The oldest readable timestamp of a table.
     pub fn of(&self, table: TableId) -> TxClock {
         let horizon = self.tables.get(&table).copied().unwrap_or(self.default);
-        self.states.get(&table).map_or(horizon, |state| horizon.max(state.purged()))
+        self.states
+            .get(&table)
+            .map_or(horizon, |state| horizon.max(state.purged()).max(state.erased().horizon))
+    }
+
+    /// The timestamp up to which all erased versions have left the disks of all peers.
+    pub(super) fn scrubbed(&self) -> TxClock {
+        self.states.get(&ERASURES).map_or(TxClock::ZERO, |state| state.erased().scrubbed)
+    }
+
+    /// The timestamp up to which a table's erased ranges need not be remembered. The conditions of
+    /// clients must notice an erasure for as long as they would notice a deletion.
+    pub(super) fn erasures_end(&self, table: TableId) -> TxClock {
+        if table.is_reserved() { self.scrubbed() } else { self.scrubbed().min(self.of(table)) }
+    }
+
+    /// Whether an entry belongs to an erased version. `None` if it belongs to no table that has
+    /// erased ranges.
+    pub(super) fn is_erased(&self, keyspace: Keyspace, key: &[u8], value: &[u8]) -> Option<bool> {
+        let erased = |table| self.states.get(&table).map(|state| state.erased()).filter(|it| it.has_ranges());
+        let (time, until) = match keyspace {
+            Keyspace::Head => {
+                let (table, row) = split_head_key(key)?;
+                (decode_time(value)?, erased(table)?.until(table, row))
+            }
+            Keyspace::Past => {
+                let (erased, (prefix, time)) = (erased(split_head_key(key)?.0)?, split_past_key(key)?);
+                let (table, row) = split_past_prefix(prefix)?;
+                (time, erased.until(table, &row))
+            }
+            Keyspace::Tx if let Some(IndexEntry { time, table, key, .. }) = IndexEntry::of_stored(key) => {
+                (time, erased(table)?.until(table, key))
+            }
+            Keyspace::Tx => {
+                let (_, table, row) = split_end_key(key)?;
+                (decode_time(value)?, erased(table)?.until(table, row))
+            }
+            Keyspace::Meta => return None,
+        };
+        Some(until != TxClock::ZERO && time <= until)
     }
 
     /// The timestamp after which a table's tombstones are retained if they have an origin. Only
@@ -94,7 +134,7 @@ impl Horizons {
     /// unless another cell may still need it. An undecodable entry is kept, so that a read can
     /// report the corruption.
     pub(super) fn has_passed(&self, keyspace: Keyspace, key: &[u8], value: &[u8]) -> bool {
-        if self.is_below_floor(keyspace, key, value) {
+        if self.is_below_floor(keyspace, key, value) || self.is_erased(keyspace, key, value) == Some(true) {
             return true;
         }
         let frees_tombstone = |table, time| match has_origin(value) {
@@ -147,6 +187,18 @@ struct State {
     recount: Option<(ThreadId, Arc<Mutex<Recount>>)>,
 }
 
+impl State {
+    /// Adopts the updates that have become durable.
+    fn advance(&mut self, durable_position: u64) {
+        while let Some((_, (table, to))) = self.pending.pop_front_if(|it| it.0 <= durable_position) {
+            Arc::make_mut(&mut self.durable).raise(table, to);
+        }
+        while let Some((_, table, new)) = self.pending_states.pop_front_if(|it| it.0 <= durable_position) {
+            Arc::make_mut(&mut self.durable).states.insert(table, new);
+        }
+    }
+}
+
 impl Retention {
     pub(super) fn new(durable: Horizons) -> Retention {
         let state = State {
@@ -164,12 +216,17 @@ impl Retention {
     }
 
     /// Records a table state that is written at `position`.
-    pub(super) fn note_state(&self, position: u64, table: TableId, state: Arc<TableState>) {
-        let pending = &mut self.lock().pending_states;
-        // Discard any earlier pending state for this table. Compactions can safely use the last
-        // durable state until the new state is durable.
-        pending.retain(|(_, other, _)| *other != table);
-        pending.push_back((position, table, state));
+    pub(super) fn note_state(
+        &self,
+        position: u64,
+        table: TableId,
+        new: Arc<TableState>,
+        durable_position: u64,
+    ) {
+        let mut state = self.lock();
+        // This bounds the queue even if no compaction runs.
+        state.advance(durable_position);
+        state.pending_states.push_back((position, table, new));
     }
 
     /// Makes this thread's compaction count the entries that it retains. Background compactions do
@@ -182,17 +239,7 @@ impl Retention {
     pub(super) fn rule(&self, keyspace: Keyspace, durable_position: u64, used_for: FilterUse) -> DropFilter {
         let (horizons, recount) = {
             let mut state = self.lock();
-            while let Some((position, (table, to))) = state.pending.front().copied() {
-                if durable_position < position {
-                    break;
-                }
-                state.pending.pop_front();
-                Arc::make_mut(&mut state.durable).raise(table, to);
-            }
-            while let Some((_, table, new)) = state.pending_states.pop_front_if(|it| it.0 <= durable_position)
-            {
-                Arc::make_mut(&mut state.durable).states.insert(table, new);
-            }
+            state.advance(durable_position);
             (state.durable.clone(), state.recount.clone())
         };
         let recount = recount

@@ -6,14 +6,19 @@
 //! at `until` are kept for as long as `until` is within the retention window.
 
 use super::codec::{self, DecodeError};
+use super::gaps::RUN_MIN;
 use super::origins::{INDEX, IndexEntry, LOSER};
 use super::removals::Removals;
 use super::retention::is_forgotten_tombstone;
 use super::{Rows, RowsError, TxRecord, Version, decode_head, decode_past, head_at, past_at, version_at};
 use crate::engine::{BLOCK_BYTES_MAX, Keyspace, PartialEntry, PartialRange, ValuePrefix, View};
 use bytes::{Bytes, BytesMut};
+use skein_model::ranges::PendingRange;
 use skein_model::system_tables::{ORIGINS, OUTCOMES};
-use skein_model::{ContentType, Order, Pick, Slice, TableId, TxClock, TxId, Value, VersionInfo, Window};
+use skein_model::{
+    ContentType, KeyRange, Order, Pick, RangeAction, Slice, TableId, TxClock, TxId, Value, VersionInfo,
+    Window,
+};
 use std::ops::Bound;
 
 /// The maximum number of entries examined per chunk, regardless of how many are selected.
@@ -178,6 +183,18 @@ impl Rows {
             return Err(RowsError::RangePending { table: range.op.table });
         }
         let (start, end) = spec.rest(from);
+        // A backup needs the trigger events of a deletion, which are written with its tombstones.
+        let is_deleting = |range: &PendingRange| {
+            range.time <= until
+                && range.op.action == RangeAction::Delete
+                && range.op.touches(table, start, end)
+        };
+        if spec.window.pick == Pick::Incremental
+            && self.pending_ranges().iter().any(is_deleting)
+            && self.table_state(table).is_some_and(|state| state.triggers().next().is_some())
+        {
+            return Err(RowsError::RangePending { table });
+        }
         self.readable(table, until, |range| {
             let is_its_index = || table.is_index() && self.with_hidden_tables(range.table).contains(&table);
             range.slice.both(spec.slice).is_some() && (range.touches(table, start, end) || is_its_index())
@@ -219,7 +236,7 @@ impl Rows {
         let next = match spec.window.pick {
             _ if spec.table == OUTCOMES => chunk.outcomes(from),
             _ if spec.table == ORIGINS => chunk.origins(self, from),
-            Pick::Latest => chunk.latest(from),
+            Pick::Latest => chunk.latest(self, from),
             Pick::Copied => chunk.copied(from),
             Pick::Between | Pick::Through | Pick::Incremental => chunk.versions(from),
         }?;
@@ -324,12 +341,73 @@ impl<'a> ScanChunk<'a> {
         Ok(if value.len() == len { Some(value) } else { self.view.get(keyspace, key)? })
     }
 
-    fn latest(&mut self, from: &ScanPosition) -> Result<Option<ScanPosition>, RowsError> {
+    /// The keys that remain from a position onwards, if any.
+    fn rest(&self, from: &ScanPosition) -> Option<KeyRange> {
+        let (start, end) = self.spec.rest(from);
+        let rest = KeyRange { start: Bytes::copy_from_slice(start), end: end.map(Bytes::copy_from_slice) };
+        rest.contains(start).then_some(rest)
+    }
+
+    /// The inverse of [`ScanChunk::rest`].
+    fn position_of(&self, KeyRange { start, end }: KeyRange) -> ScanPosition {
+        let key = if self.spec.order == Order::Ascending { start } else { end.unwrap_or_default() };
+        ScanPosition { key, time: TxClock::MAX }
+    }
+
+    /// Passes the deleted rows from a position onwards, and returns the remaining keys.
+    fn explore_gap(&mut self, rows: &Rows, from: &ScanPosition) -> Result<Option<KeyRange>, RowsError> {
+        let Some(keys) = self.rest(from) else { return Ok(None) };
+        let granted = self.examined_max.saturating_sub(self.examined).max(2 * RUN_MIN);
+        let mut budget = granted;
+        let rest = rows.explore_gap(self.spec, &self.removals, keys, &mut budget);
+        // The entry that ends the run is examined again.
+        self.examined += (granted - budget).saturating_sub(1);
+        rest
+    }
+
+    /// Implements [`Pick::Latest`] scans, which skip [gaps](super::gaps).
+    fn latest(&mut self, rows: &Rows, from: &ScanPosition) -> Result<Option<ScanPosition>, RowsError> {
+        let (spec, mut from) = (self.spec, from.clone());
+        let has_dead_entries = rows.indexed_table_with_deletion(spec.table).is_some();
+        if !from.is_within_row() && (has_dead_entries || rows.has_gaps(spec.table)) {
+            let rest = match has_dead_entries {
+                true => self.explore_gap(rows, &from)?,
+                false => self.rest(&from).and_then(|keys| rows.after_gap(spec, keys)),
+            };
+            let Some(rest) = rest else { return Ok(None) };
+            from = self.position_of(rest);
+        }
+        loop {
+            let mut run_start = None;
+            let next = self.latest_until_gap(&from, &mut run_start)?;
+            let (Some(start), Some(unread)) = (run_start, &next) else { return Ok(next) };
+            let rest = self.explore_gap(rows, &start)?.zip(self.rest(unread));
+            let Some(rest) = rest.and_then(|(rest, unread)| rest.intersection(&unread)) else {
+                return Ok(None);
+            };
+            from = self.position_of(rest);
+        }
+    }
+
+    /// Returns the position at which to continue. If that follows a long run of deleted rows, also
+    /// sets `run_start`.
+    fn latest_until_gap(
+        &mut self,
+        from: &ScanPosition,
+        run_start: &mut Option<ScanPosition>,
+    ) -> Result<Option<ScanPosition>, RowsError> {
         let Window { since, until, .. } = self.spec.window;
+        // The length of the current run, and its first row unless it began with the scan.
+        let (mut deleted, mut first_deleted, mut has_passed_row) = (0, None::<Bytes>, false);
         for head in self.heads(from) {
             let PartialEntry { key: head_key, value: head, len } = head?;
             if self.is_spent() {
                 return Ok(Some(self.position_at(row_key(&head_key), self.time_bound(from, &head_key))));
+            }
+            if deleted == RUN_MIN {
+                let first = first_deleted.map(|first| self.position_at(row_key(&first), TxClock::MAX));
+                *run_start = Some(first.unwrap_or_else(|| from.clone()));
+                return Ok(Some(self.position_at(row_key(&head_key), TxClock::MAX)));
             }
             self.examined += 1;
             if !self.spec.slice.contains(self.spec.table, head_key.get(8..).unwrap_or_default()) {
@@ -338,9 +416,19 @@ impl<'a> ScanChunk<'a> {
             let at = until.min(self.time_bound(from, &head_key));
             let damaged = |e| RowsError::undecodable(Keyspace::Head, &head_key, e);
             let (time, live) = codec::decode_stamp(&head).map_err(damaged)?;
-            let is_removed =
-                |chunk: &Self, time| chunk.removals.deletion(&head_key[8..], time, until).is_some();
-            if time <= at && (!live || time <= since || is_removed(self, time)) {
+            let is_removed = |chunk: &Self, time| {
+                let key = &head_key[8..];
+                chunk.removals.is_erased(key, time) || chunk.removals.deletion(key, time, until).is_some()
+            };
+            if time <= at && (!live || is_removed(self, time)) {
+                if deleted == 0 && has_passed_row {
+                    first_deleted = Some(head_key);
+                }
+                deleted += 1;
+                continue;
+            }
+            (deleted, has_passed_row) = (0, true);
+            if time <= at && time <= since {
                 continue;
             }
             if time <= at {
@@ -408,6 +496,7 @@ impl<'a> ScanChunk<'a> {
                     Err(position) => return Ok(Some(position)),
                 }
             }
+            version.take_if(|version| self.removals.is_erased(&key, version.time));
             if let Some(version) = version.map(|it| self.removals.apply(&key, it, until))
                 && (version.value.is_some() || version.info.origin.is_some())
                 && !is_forgotten_tombstone(version.time, version.value.is_some(), self.horizon)
@@ -432,7 +521,10 @@ impl<'a> ScanChunk<'a> {
             let Some(IndexEntry { time, table, key, .. }) = IndexEntry::of_stored(&stored) else {
                 return Err(RowsError::undecodable(Keyspace::Tx, &stored, DecodeError::Short));
             };
-            if self.spec.window.until < time || !self.spec.slice.contains(table, key) {
+            if self.spec.window.until < time
+                || !self.spec.slice.contains(table, key)
+                || rows.removals(table).is_erased(key, time)
+            {
                 continue;
             }
             let mut version = version_at(view, table, key, time)?.filter(|version| version.time == time);
@@ -561,6 +653,9 @@ impl<'a> ScanChunk<'a> {
     /// Passes a stored version to `offer`, unless it is behind the horizon. If the version was
     /// [removed](Removals), a tombstone is offered first.
     fn offer_stored(&mut self, key: &Bytes, version: Version, superseded: TxClock, at: TxClock) -> Offered {
+        if self.removals.is_erased(key, version.time) {
+            return Offered::RowDone;
+        }
         let live = version.value.is_some();
         let ended =
             self.removed(key, version.time, superseded, TxClock::MAX).map_or(superseded, |it| it.time);

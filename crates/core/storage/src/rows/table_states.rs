@@ -7,6 +7,7 @@
 use super::garbage::{Additions, Superseded, lock};
 use super::{Rows, RowsError, meta};
 use crate::engine::{Keyspace, ValuePrefix, WriteBatch};
+use skein_model::ranges::PendingRange;
 use skein_model::{Marker, TableEvent, TableId, TableState, TxClock, Value, write_locked};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -50,22 +51,34 @@ impl Rows {
         }
     }
 
-    /// Records table lifecycle events, and discards events that the horizons have passed. The
-    /// result depends only on the events and the horizons, so all replicas agree.
+    /// Records table lifecycle events and finished erasures, and discards those that the horizons
+    /// have passed. The result depends only on them and on the horizons, so all replicas agree.
     pub(super) fn put_table_states(
         &self,
         events: &[(Marker, Option<&Value>, TxClock)],
+        erasures: &[PendingRange],
         position: u64,
         batch: &mut WriteBatch,
         garbage: &mut Additions,
     ) {
         let horizons = &mut write_locked(&self.inner.meta).horizons;
         let mut unwritten = lock(&self.inner.unwritten_states);
+        for PendingRange { op, time, .. } in erasures {
+            self.inner.has_states.store(true, Ordering::Release);
+            let config =
+                horizons.states.get(&op.table).map(|state| state.config().clone()).unwrap_or_default();
+            for table in config.indexes.iter().map(|index| index.rows).chain([op.table]) {
+                Arc::make_mut(horizons.states.entry(table).or_default()).erase(&op.keys, *time);
+                unwritten.insert(table);
+            }
+        }
         for (marker, value, time) in events {
             self.inner.has_states.store(true, Ordering::Release);
             let state = Arc::make_mut(horizons.states.entry(marker.table).or_default());
-            if let (TableEvent::Configured, Some(value)) = (marker.event, value) {
-                state.configure(&value.bytes, *time);
+            match (marker.event, value) {
+                (TableEvent::Configured, Some(value)) => _ = state.configure(&value.bytes, *time),
+                (TableEvent::Erased, Some(value)) => _ = state.merge_erased(&value.bytes, *time),
+                _ => {}
             }
             // A table's indexes and chunks are removed together with its rows.
             let removes_rows = matches!(marker.event, TableEvent::Emptied | TableEvent::Purged);
@@ -83,14 +96,16 @@ impl Rows {
                 unwritten.insert(table);
             }
         }
-        let oldest: Vec<TxClock> = horizons.states.keys().map(|table| horizons.of(*table)).collect();
-        for ((table, state), oldest) in horizons.states.iter_mut().zip(oldest) {
-            if Arc::make_mut(state).forget_before(oldest) {
+        let ends =
+            Vec::from_iter(horizons.states.keys().map(|it| (horizons.of(*it), horizons.erasures_end(*it))));
+        for ((table, state), (oldest, erasures_end)) in horizons.states.iter_mut().zip(ends) {
+            let changed = Arc::make_mut(state);
+            if changed.forget_before(oldest) | changed.forget_erased(erasures_end) {
                 unwritten.insert(*table);
             }
             if unwritten.contains(table) {
                 meta::put_table_state(batch, *table, state);
-                self.inner.retention.note_state(position, *table, state.clone());
+                self.inner.retention.note_state(position, *table, state.clone(), self.durable_position());
             }
         }
     }

@@ -2,7 +2,9 @@
 
 mod blobs;
 mod crash;
+mod erasure;
 mod extract;
+mod gaps;
 mod history;
 mod origins;
 mod retention;
@@ -15,7 +17,7 @@ use super::*;
 use crate::engine::{EngineOptions, LsmEngine, MemEngine};
 use proptest::prelude::*;
 use skein_model::access::UserNumber;
-use skein_model::{ContentType, Order, Pick, Slice, Window};
+use skein_model::{ContentType, KeyRange, Order, Pick, RangeAction, RangeOp, Slice, Window};
 use std::collections::BTreeMap;
 use std::path::Path;
 
@@ -79,6 +81,20 @@ fn apply(rows: &Rows, position: u64, transactions: &[(usize, Vec<PlannedWrite>)]
         changes.commits.push(Commit { id, time: time_of(*index), fingerprint: 1, writes: writes.collect() });
     }
     rows.apply(changes)
+}
+
+/// Applies versions with one timestamp, which is also the position.
+fn put_all(rows: &Rows, time: u64, writes: &[(TableId, Bytes, Option<Value>)]) {
+    let mut changes = Changes::at(time, Bytes::new());
+    changes.versions.extend(writes.iter().map(|(table, key, value)| {
+        (TxClock(time), Write { table: *table, key, value: value.as_ref(), info: VersionInfo::default() })
+    }));
+    rows.apply(changes).unwrap();
+}
+
+/// The write that commits a range operation.
+fn range_write(table: TableId, keys: &KeyRange, action: RangeAction) -> (TableId, Bytes, Option<Value>) {
+    (skein_model::system_tables::RANGES, RangeOp::new(table, keys.clone(), action).key(), None)
 }
 
 fn reclaim(rows: &Rows) {

@@ -8,10 +8,11 @@ use crate::ddl::TableError;
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, try_join_all};
 use skein_cell::{Cell, DroppedTable, PutSchemaError, RequestError, ScanRequest, TxOutcome};
+use skein_model::erasure::Erasure;
 use skein_model::system_tables::DROPPED_TABLES;
 use skein_model::{
-    BulkDeletion, KeyRange, RowOp, Slice, TableEvent, TableId, Transaction, TxClock, TxId, WriteOp,
-    is_table_name,
+    BulkDeletion, CellVersion, KeyRange, RowOp, Slice, TableEvent, TableId, Transaction, TxClock, TxId,
+    WriteOp, is_table_name,
 };
 use skein_values::Values;
 use tokio::time::Instant;
@@ -183,6 +184,11 @@ impl Tables {
         let mut transaction = table.transaction(id, event, slices);
         if event == TableEvent::Emptied {
             transaction.ops.push(BulkDeletion::of(vec![KeyRange::ALL]).record(table.id));
+        }
+        if event == TableEvent::Purged && self.state().has(CellVersion::V0_10) {
+            let erasure = Erasure { is_purge: true, ..self.new_erasure(vec![(table.id, KeyRange::ALL)]) };
+            // The markers stay last, which admits the transaction on a full disk.
+            transaction.ops.splice(1..1, erasure.record_ops());
         }
         match self.write(transaction, deadline).await? {
             TxOutcome::Committed(time) => {

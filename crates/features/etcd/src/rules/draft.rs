@@ -242,6 +242,11 @@ impl CommittedEvent {
 }
 
 impl Commit {
+    /// A timestamp at which the keys have the state that precedes this commit.
+    pub(crate) fn state_before(&self) -> TxClock {
+        self.sweep.as_ref().map_or(self.time.prev(), |sweep| sweep.before)
+    }
+
     /// Decodes a log row that was written at `time`.
     pub(crate) fn decode(time: TxClock, value: &Value) -> Result<Commit> {
         decode_with_sweep(value).map(|(record, sweep)| Commit { sweep, ..Commit::new(time, record) })

@@ -155,6 +155,18 @@ impl Space {
         Ok(commit.is_some_and(|commit| next < commit.first || commit.time <= time))
     }
 
+    /// Erases the values that a compaction up to this revision has made unreadable.
+    pub(crate) async fn erase_before(&self, revision: i64, deadline: Instant) -> Result<()> {
+        // Without a log row, the revision has already left the retention period.
+        let Some(commit) = self.store.commits(revision, 1).await?.pop().filter(|it| it.first <= revision)
+        else {
+            return Ok(());
+        };
+        let horizon = if commit.last == revision { commit.time } else { commit.state_before() };
+        self.store.cell.erase_history(&[self.store.layout.keys], horizon, deadline).await?;
+        Ok(())
+    }
+
     /// The current revision.
     pub(crate) async fn revision(&self, deadline: Instant) -> Result<i64> {
         Ok(self.current(deadline).await?.head.revision)

@@ -267,7 +267,7 @@ impl Store {
         for event in events {
             overlay.insert(event.key.clone(), event.new.as_ref().and_then(|it| it.kv.get().cloned()));
         }
-        Ok((commit.sweep.as_ref().map_or(commit.time.prev(), |sweep| sweep.before), overlay))
+        Ok((commit.state_before(), overlay))
     }
 
     pub(super) fn cached_count(&self, key: &CountKey) -> Option<u64> {

@@ -500,7 +500,8 @@ impl View<'_> {
         self.check_not_undone([request.since])?;
         let since = request.since.filter(|since| *since != TxClock::ZERO);
         let floor = self.check_floor(request.table, keys, [since])?;
-        Ok(self.state.cell.watch_as_granted(request, floor, self.deadline()).await?)
+        let watch = self.state.cell.watch_as_granted(request, floor, self.deadline()).await?;
+        Ok(watch.end_at_erasures(&self.state.cell).await?)
     }
 
     /// Rejects a user who may not read the whole table.

@@ -101,6 +101,13 @@ impl LsmShared {
         read_locked(&self.blobs).get(&id).cloned()
     }
 
+    /// Whether the directory has a file that is not the current generation of its ID.
+    pub(super) fn has_obsolete_blob_files(&self) -> Result<bool, EngineError> {
+        let (paths, files) = (version_file::files_in(&self.blob_dir())?, self.blob_files());
+        let mut names = paths.iter().filter_map(|path| blob_file::parse_name(path));
+        Ok(names.any(|(id, generation)| files.get(&id).is_none_or(|file| file.generation != generation)))
+    }
+
     /// Adds, replaces or removes a file. The previous generation is deleted once it is unused.
     pub(super) fn set_blob_file(&self, id: u64, file: Option<BlobFile>) {
         let previous = {

@@ -140,7 +140,7 @@ impl LsmShared {
             writeback.add(self, entry.key.len() + entry.value.as_ref().map_or(0, |value| value.len()))?;
             if keyspace == Keyspace::Head {
                 let kept = entry.value.as_ref().filter(|_| is_cached);
-                self.core.newest.flushed(self.number, &entry.key, kept);
+                self.core.newest.flushed(self.cache_number.load(Ordering::Acquire), &entry.key, kept);
             }
             let key = Slice::from(entry.key);
             Ok(match entry.value {

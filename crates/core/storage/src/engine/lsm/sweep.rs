@@ -9,6 +9,7 @@ use crate::disk::shown;
 use crate::engine::{EngineError, Keyspace};
 use lsm_tree::{AbstractTree, Table};
 use std::collections::HashSet;
+use std::path::Path;
 use std::sync::Mutex;
 
 /// The IDs of all tables that have appeared in a manifest since the engine was opened, indexed by
@@ -18,6 +19,10 @@ use std::sync::Mutex;
 /// deletes the table when they finish.
 #[derive(Default)]
 pub(super) struct SeenTables([Mutex<HashSet<u64>>; 4]);
+
+fn table_id(file: &Path) -> Option<u64> {
+    file.file_name()?.to_str()?.parse().ok()
+}
 
 impl LsmShared {
     /// Records a tree's current tables. Call this whenever they may have changed.
@@ -42,6 +47,22 @@ impl LsmShared {
         }
     }
 
+    /// Whether any table is still on disk after it has left the manifest.
+    pub(super) fn has_obsolete_tables(&self) -> Result<bool, EngineError> {
+        self.release_tables();
+        for keyspace in Keyspace::ALL {
+            let mut obsolete = lock(&self.seen.0[keyspace.slot()]).clone();
+            for table in self.tree(keyspace).current_version().iter_tables() {
+                obsolete.remove(&table.id());
+            }
+            let files = version_file::table_files(&self.path(keyspace))?;
+            if files.iter().filter_map(|file| table_id(file)).any(|id| obsolete.contains(&id)) {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
     fn sweep_one(&self, keyspace: Keyspace) -> Result<(), EngineError> {
         self.see_tables(keyspace);
         let mut seen = lock(&self.seen.0[keyspace.slot()]).clone();
@@ -49,9 +70,7 @@ impl LsmShared {
         // if an update failed in its final step.
         seen.extend(version_file::read_current(&self.path(keyspace))?.ids);
         for file in version_file::table_files(&self.path(keyspace))? {
-            let id =
-                file.file_name().and_then(|name| name.to_str()).and_then(|name| name.parse::<u64>().ok());
-            if id.is_none_or(|id| seen.contains(&id)) || !file.is_file() {
+            if table_id(&file).is_none_or(|id| seen.contains(&id)) || !file.is_file() {
                 continue;
             }
             std::fs::remove_file(&file)

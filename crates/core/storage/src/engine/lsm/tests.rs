@@ -455,7 +455,7 @@ fn a_memoised_lookup_never_hides_a_later_deletion() {
     engine.checkpoint().unwrap();
     let (newest, key) = (&engine.shared.core.newest, b"key 7");
     // Evict the row, so that the lookup reaches the tables.
-    newest.flushed(engine.shared.number, key, None);
+    newest.flushed(engine.shared.cache_number.load(Ordering::Acquire), key, None);
     assert!(engine.peek_before_write(key).unwrap().is_some());
     assert_ne!(newest.memo.bytes(), 0);
     let mut deletion = WriteBatch::new();

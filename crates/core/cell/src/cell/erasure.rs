@@ -1,0 +1,153 @@
+//! Begins [erasures](skein_model::erasure), and reports on them. `tasks/erasure.rs` completes them.
+
+use crate::cell::Cell;
+use crate::peer::erasure::{Eraser, EraserResult, ErasureStage};
+use crate::rules::api::{ScanRequest, ScanWindow};
+use crate::tasks::erasure::{Erase, erase_staged_writes};
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use skein_cohort::RequestError;
+use skein_model::erasure::{ERASURES_HASH, ErasedHistory, Erasure, ErasureId, ErasureStatus};
+use skein_model::system_tables::{ERASURE_PROGRESS, ERASURES};
+use skein_model::{CellVersion, KeyRange, Pick, RowOp, Slice, TableId, TxClock, locked};
+use std::sync::Arc;
+use tokio::time::Instant;
+
+impl Cell {
+    /// Creates the record for a new erasure, without writing anything.
+    pub fn new_erasure(&self, ranges: Vec<(TableId, KeyRange)>) -> Erasure {
+        let id = ErasureId(u128::from(self.wall().0) << 64 | u128::from(self.random_u64()));
+        Erasure { id, ranges, origin: None, is_purge: false, time: TxClock::ZERO }
+    }
+
+    /// Erases all versions of the rows in these ranges, at one timestamp and on behalf of this
+    /// handle's user. The data leaves the disks in the background; see [`Cell::erasure_status`].
+    pub fn erase(
+        &self,
+        ranges: Vec<(TableId, KeyRange)>,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<Erasure, RequestError>> {
+        Box::pin(async move {
+            let erasure = self.new_erasure(ranges);
+            let ops = [erasure.range_ops(), erasure.record_ops_by(self.user())].concat();
+            Ok(Erasure { time: self.commit_erasure(ops, deadline).await?, ..erasure })
+        })
+    }
+
+    /// Erases the versions in these tables that were no longer current at `horizon`, regardless of
+    /// their retention. Earlier timestamps become unreadable.
+    pub fn erase_history<'a>(
+        &'a self,
+        tables: &'a [TableId],
+        horizon: TxClock,
+        deadline: Instant,
+    ) -> BoxFuture<'a, Result<ErasureId, RequestError>> {
+        Box::pin(async move {
+            let (erasure, erased) = (self.new_erasure(Vec::new()), ErasedHistory::before(horizon));
+            let mut ops = erasure.record_ops();
+            for slice in self.slices(deadline).await? {
+                ops.extend(tables.iter().map(|table| erased.marker(*table, slice)));
+            }
+            self.commit_erasure(ops, deadline).await.map(|_| erasure.id)
+        })
+    }
+
+    /// Commits operations that have no conditions, and that require cell version 0.10.
+    pub(crate) async fn commit_erasure(
+        &self,
+        ops: Vec<RowOp>,
+        deadline: Instant,
+    ) -> Result<TxClock, RequestError> {
+        if !self.state().has(CellVersion::V0_10) {
+            return Err(RequestError::NotFinalized { feature: "erasures".to_owned() });
+        }
+        let committed = self.write_ops(ops, deadline).await?.committed();
+        committed
+            .ok_or_else(|| RequestError::Unreachable { detail: "not all cohorts responded in time".into() })
+    }
+
+    /// All erasures that this cell has committed, oldest first.
+    pub fn erasures(&self, deadline: Instant) -> BoxFuture<'_, Result<Vec<Erasure>, RequestError>> {
+        self.erasures_since(TxClock::ZERO, deadline)
+    }
+
+    /// The erasures after a timestamp, oldest first.
+    pub fn erasures_since(
+        &self,
+        since: TxClock,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<Vec<Erasure>, RequestError>> {
+        Box::pin(async move {
+            let request = ScanRequest {
+                window: ScanWindow { pick: Pick::Latest, since, until: None },
+                slice: Slice::around(ERASURES_HASH),
+                keys_only: false,
+                ..ScanRequest::keys(ERASURES, Bytes::new(), None)
+            };
+            let mut rows = self.scan(request, deadline).await?.collect().await?;
+            rows.sort_by_key(|row| row.time);
+            let decoded = rows.iter().map(|row| Erasure::decode(row.time, row.value.as_ref()?));
+            decoded.collect::<Option<_>>().ok_or_else(malformed)
+        })
+    }
+
+    /// The record of an erasure, if this cell has committed it.
+    pub fn erasure(
+        &self,
+        id: ErasureId,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<Option<Erasure>, RequestError>> {
+        Box::pin(async move {
+            let read = self.read_boxed(ERASURES, Erasure::key(id), None, deadline).await?;
+            read.value.map(|value| Erasure::decode(read.time, &value).ok_or_else(malformed)).transpose()
+        })
+    }
+
+    /// The progress of an erasure, if this cell has committed it.
+    pub fn erasure_status(
+        &self,
+        id: ErasureId,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<Option<ErasureStatus>, RequestError>> {
+        Box::pin(async move {
+            if self.erasure(id, deadline).await?.is_none() {
+                return Ok(None);
+            }
+            for key in [false, true].map(|is_done| ErasureStatus::key(id, is_done)) {
+                if let Some(value) =
+                    self.read_boxed(ERASURE_PROGRESS, key.clone(), None, deadline).await?.value
+                {
+                    return ErasureStatus::decode(&key, &value)
+                        .map(|(_, status)| Some(status))
+                        .ok_or_else(malformed);
+                }
+            }
+            // The record comes from a backup, so the rows were never restored.
+            Ok(Some(ErasureStatus { is_scrubbed: true, is_done: true, ..ErasureStatus::default() }))
+        })
+    }
+
+    /// Registers a function that removes a feature's copies of erased rows. One peer calls it
+    /// repeatedly for each erasure that has ranges, until it is done. It must be idempotent, return
+    /// within seconds, and not capture a [`Cell`].
+    pub fn add_eraser(
+        &self,
+        name: &'static str,
+        stage: ErasureStage,
+        erase: impl Fn(Cell, Erasure) -> BoxFuture<'static, EraserResult> + Send + Sync + 'static,
+    ) {
+        locked(&self.peer.erasing.erasers).push(Eraser { name, stage, erase: Arc::new(erase) });
+    }
+
+    /// Starts the job that completes erasures. All erasers must have been added.
+    pub fn start_erasing(&self) {
+        self.add_eraser("staged writes", ErasureStage::Rows, |cell, erasure| {
+            Box::pin(erase_staged_writes(cell, erasure))
+        });
+        self.start_job(Erase::default());
+    }
+}
+
+fn malformed() -> RequestError {
+    RequestError::Damaged { detail: "the record of an erasure is malformed".to_owned() }
+}

@@ -5,8 +5,9 @@ use crate::anchor::place;
 use crate::decimal::Decimal;
 use crate::limits::{INDEX_KEYS_MAX, ORDERED_BYTES_MAX};
 use crate::patch::reader::{STRING_WORK, Unescaped, for_each_element, get};
+use crate::row::key_hash;
 use crate::system_tables::FIRST_INDEX;
-use crate::{Budget, ContentType, Cost, KeyRange, OverBudget, PatchFault, TableId, TxClock, Value, row_hash};
+use crate::{Budget, ContentType, Cost, KeyRange, OverBudget, PatchFault, TableId, TxClock, Value};
 use bytes::{BufMut, Bytes};
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
@@ -34,7 +35,7 @@ pub struct Index {
 impl Index {
     /// Creates an index on a field of a table.
     pub fn new(table: TableId, pointer: String, is_unique: bool) -> Index {
-        let number = u64::from(row_hash(table, pointer.as_bytes())) % (u64::MAX - FIRST_INDEX.0);
+        let number = u64::from(key_hash(table.0, pointer.as_bytes())) % (u64::MAX - FIRST_INDEX.0);
         Index { rows: TableId(FIRST_INDEX.0 + number), pointer, is_unique }
     }
 
@@ -353,6 +354,14 @@ mod tests {
         assert_eq!([numbers(INDEX_KEYS_MAX), numbers(INDEX_KEYS_MAX + 1)], [Some(INDEX_KEYS_MAX), None]);
     }
 
+    #[test]
+    fn the_indexes_of_partitioned_tables_have_different_tables() {
+        let rows = |number, pointer: &str| {
+            Index::new(TableId::partitioned(b'/', number).unwrap(), pointer.into(), false).rows
+        };
+        assert!(rows(0, "/a") != rows(0, "/b") && rows(0, "/a") != rows(1, "/a"));
+    }
+
     proptest! {
         #[test]
         fn numbers_sort_as_numbers(a: f64, b: f64) {
@@ -365,7 +374,7 @@ mod tests {
             let (index, index_key) = (Index::new(TableId(table), text.clone(), false), IndexKey::of_text(&text));
             let stored = index.key(&index_key, &key, hash);
             prop_assert!(index.rows.is_reserved() && index_key.keys().contains(&stored));
-            prop_assert_eq!(row_hash(index.rows, &stored), hash);
+            prop_assert_eq!(crate::row_hash(index.rows, &stored), hash);
             prop_assert_eq!(split_key(&stored), Some((index_key, key.into())));
         }
     }

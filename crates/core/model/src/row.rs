@@ -12,10 +12,14 @@ use serde::{Deserialize, Serialize};
 /// public-domain MurmurHash3, and the tests contain reference vectors. This implementation hashes
 /// the three parts without first copying them into one buffer.
 pub fn row_hash(table: TableId, key: &[u8]) -> u32 {
-    let (table, key) = match table.separator() {
-        None => (table.0, key),
-        Some(separator) => (0, partition_key(separator, key)),
-    };
+    match table.separator() {
+        None => key_hash(table.0, key),
+        Some(separator) => key_hash(0, partition_key(separator, key)),
+    }
+}
+
+/// Like [`row_hash`], but depends on the table and the whole key even if the table is partitioned.
+pub(crate) fn key_hash(table: u64, key: &[u8]) -> u32 {
     let mut h = 0u32;
     h = mix(h, table as u32);
     h = mix(h, (table >> 32) as u32);

@@ -232,7 +232,17 @@ def check(archive):
         verify(server, expected, CURRENT + HISTORY)
         assert server.ok("POST", "/shop@secret", "0") == "open sesame"
         assert server.send("PUT", "/shared/local", "1")[0] == 409
+        needs_upgrade = [
+            ("PUT", "/admin/tables/parted", {"partition": "/"}),
+            ("PUT", "/table/0xFFFFFFFF2000012F?key=a", "1"),
+            ("POST", "/batch-write", [{"table": "0x77", "op": "delete", "prefix": "a"}]),
+        ]
+        assert [server.send(*request)[0] for request in needs_upgrade] == [409] * 3
+        server.ok("PUT", "/table/0x77?key=a", "1")
+        assert server.ok("DELETE", "/table/0x77?prefix=a") == {"rows": 1, "more": False}
         server.command("upgrade", "finalize", "--yes")
+        for request in needs_upgrade:
+            server.ok(*request)
         server.command("table", "restore", "dropped")
         assert server.ok("GET", "/dropped/a") == 1
         verify_trigger(server)

@@ -38,8 +38,15 @@ export interface EmitOptions extends CallOptions {
 }
 
 export interface ScanOptions {
-  /** Required in a transaction that writes, except for an `is` query on a unique index. */
+  /** Does not hold the range, so that a concurrent insert into it is no conflict. */
   phantoms?: "allowed";
+}
+
+/** The keys that have the prefix, from `from` (inclusive) to `to` (exclusive). */
+export interface KeyRange {
+  prefix?: string;
+  from?: string | number;
+  to?: string | number;
 }
 
 export interface QueryOptions extends ScanOptions {
@@ -78,6 +85,14 @@ export interface Db extends Context {
     limit?: number | null,
     options?: ScanOptions,
   ): Row<T, K>[];
+  scan<T = unknown, K = string>(
+    table: string,
+    options: KeyRange & ScanOptions & { limit?: number },
+  ): Row<T, K>[];
+  /** The number of rows in a key range. */
+  count(table: string, options?: KeyRange & ScanOptions): number;
+  /** Deletes any number of rows. The range must not be the whole table. */
+  deleteRange(table: string, range: KeyRange): void;
   /** Finds the rows whose indexed field has the value `is`. */
   query<T = unknown, K = string>(
     table: string,

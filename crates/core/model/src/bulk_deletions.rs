@@ -8,9 +8,10 @@
 
 use crate::anchor::place;
 use crate::system_tables::BULK_DELETIONS;
-use crate::{ContentType, KeyRange, RowOp, TableId, Ttl, TxClock, Value, WriteOp};
+use crate::{ContentType, KeyRange, RowOp, TableId, Transaction, Ttl, TxClock, Value, WriteOp};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 
 /// The record of a truncation, a range deletion, a rewind or an in-place restore.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -45,6 +46,17 @@ impl BulkDeletion {
     pub fn record_at(&self, table: TableId, hash: u32) -> RowOp {
         let key = place(BULK_DELETIONS, BulkDeletion::key(table).to_vec(), hash);
         RowOp { key, ttl: Some(Ttl::fixed(3600)), ..self.record(table) }
+    }
+
+    /// The records of a transaction's range deletions. They are in the transaction's own cohort, so
+    /// they add no participant.
+    pub fn records_of(transaction: &Transaction) -> Vec<RowOp> {
+        let mut deleted = BTreeMap::<TableId, Vec<KeyRange>>::new();
+        for range in transaction.ops.iter().filter_map(RowOp::range).filter(|range| range.action.deletes()) {
+            deleted.entry(range.table).or_default().push(range.keys);
+        }
+        let record = |(table, ranges)| BulkDeletion::of(ranges).record_at(table, transaction.id.anchor());
+        deleted.into_iter().map(record).collect()
     }
 
     /// Whether the deletion would have removed the version with this key and timestamp.

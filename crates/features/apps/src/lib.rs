@@ -24,6 +24,6 @@ pub use api::install;
 pub use rules::error::AppError;
 pub use rules::manifest::{AppDocument, describe};
 pub use rules::protocol::{Call, Fetch, FetchError, Fetched, REPORT_BYTES_MAX, ToWorker, parse_delay};
-pub use rules::rows::{Due, RunId};
+pub use rules::rows::{Due, RunId, trigger_event};
 pub use runtime::{AdminError, Apps, CallMode, CallRequest, Called, Replayed, Upload};
 pub use workers::{CallId, Platform, Reported, Worker, WorkerError};

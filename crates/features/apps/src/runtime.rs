@@ -39,7 +39,7 @@ use skein_cell::{Cell, Next, ReadReply, RequestError, ScanRequest, ScanRow, Serv
 use skein_model::access::UserNumber;
 use skein_model::apps::App;
 use skein_model::system_tables::APP_CODE;
-use skein_model::{PatchFault, Refusal, RowOp, TableId, Transaction, TxClock, WriteOp};
+use skein_model::{BulkDeletion, PatchFault, Refusal, RowOp, TableId, Transaction, TxClock, WriteOp};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::sync::watch;
@@ -261,9 +261,10 @@ impl Apps {
         number_placeholders(&mut ops);
         let write = move |ops: Vec<RowOp>| {
             let id = self.0.cell.draw_tx_id(&ops);
-            self.0
-                .cell
-                .write(Transaction { id, id_from_client: false, condition: None, author, ops }, deadline)
+            let mut transaction = Transaction { id, id_from_client: false, condition: None, author, ops };
+            let records = BulkDeletion::records_of(&transaction);
+            transaction.ops.extend(records);
+            self.0.cell.write(transaction, deadline)
         };
         let is_read = |op: &&RowOp| !op.expect.is_empty() && !op.or_skip;
         let hold = |op: &RowOp| RowOp {

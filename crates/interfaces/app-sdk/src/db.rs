@@ -41,8 +41,26 @@ pub struct Scan<'a> {
     pub to: Option<&'a str>,
     /// The maximum number of rows.
     pub limit: Option<usize>,
-    /// Allows concurrent inserts into the range (phantoms). Required in a transaction that writes.
+    /// Does not hold the range, so that a concurrent insert into it (a phantom) is no conflict.
     pub allow_phantoms: bool,
+}
+
+/// The rows for [`Db::count`] and [`Db::delete_range`].
+#[derive(Clone, Copy, Debug)]
+pub enum Keys<'a> {
+    /// The keys with this prefix.
+    Prefix(&'a str),
+    /// The keys from an inclusive lower bound to an exclusive upper bound.
+    Range(Option<&'a str>, Option<&'a str>),
+}
+
+impl Keys<'_> {
+    fn question(self, table: &str) -> Value {
+        match self {
+            Keys::Prefix(prefix) => json!({ "table": table, "prefix": prefix }),
+            Keys::Range(from, to) => json!({ "table": table, "from": from, "to": to }),
+        }
+    }
 }
 
 /// A value of an indexed field.
@@ -67,8 +85,7 @@ pub struct Query<'a> {
     pub limit: Option<usize>,
     /// Returns the rows in descending order.
     pub reverse: bool,
-    /// Allows concurrent inserts of matching rows (phantoms). Required in a transaction that
-    /// writes, except for [`Filter::Is`] on a unique index.
+    /// Does not hold the query, so that a concurrent insert of a matching row is no conflict.
     pub allow_phantoms: bool,
 }
 
@@ -197,6 +214,25 @@ impl Db {
         set(&mut question, "limit", options.limit);
         set(&mut question, "phantoms", options.allow_phantoms.then_some("allowed"));
         self.rows("scan", table, question)
+    }
+
+    /// Counts the rows in a range, and holds that range.
+    pub fn count(&mut self, table: &str, keys: Keys<'_>) -> Result<u64, Refused> {
+        let response = self.ask("count", keys.question(table))?;
+        response["count"].as_u64().ok_or_else(|| Refused::error("the count is not a number"))
+    }
+
+    /// Deletes any number of rows. Fails if the range is the whole table.
+    pub fn delete_range(&mut self, table: &str, keys: Keys<'_>) -> Result<(), Refused> {
+        self.ask("deleteRange", keys.question(table))?;
+        let is_deleted = |key: &[u8]| match keys {
+            Keys::Prefix(prefix) => key.starts_with(prefix.as_bytes()),
+            Keys::Range(from, to) => {
+                from.is_none_or(|from| from.as_bytes() <= key) && to.is_none_or(|to| key < to.as_bytes())
+            }
+        };
+        self.decoded.retain(|(name, key), _| name != table || !is_deleted(key));
+        Ok(())
     }
 
     /// Finds rows by an index. Fails if the index does not exist, or a value is not a `T`.

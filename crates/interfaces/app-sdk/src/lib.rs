@@ -28,7 +28,7 @@ mod values;
 
 use std::fmt;
 
-pub use db::{Db, Emit, Filter, IndexValue, Query, Row, Scan};
+pub use db::{Db, Emit, Filter, IndexValue, Keys, Query, Row, Scan};
 pub use values::{Bytes, Pack, Unpack};
 
 /// The reason that a call was aborted: a rejection from [`refuse`], or a [`Db`] error. Propagate it

@@ -40,8 +40,10 @@ const APP: &str = "shop";
 const STATE: TableId = TableId(20);
 /// The table that records effects.
 const EFFECTS: TableId = TableId(21);
-/// The table with the triggers.
-const NOTES: TableId = TableId(22);
+/// The number of rows in the table with the triggers.
+const NOTES: u64 = 24;
+/// The number of key ranges into which calls insert bookings.
+const ROOMS: u64 = 2;
 /// The products and their initial stock.
 const STOCKS: [(&str, u64); 2] = [("apples", 25), ("pears", 10_000)];
 /// Two rows. A call reads both, and sets one of them to the greater value plus one.
@@ -104,8 +106,6 @@ struct Ledger {
     has_app: bool,
     /// Whether the deployment that adds the triggers has returned.
     has_triggers: bool,
-    /// Whether a deployment has changed the app's `table`.
-    has_changed_table: bool,
     /// The number of requests in progress.
     under_way: usize,
     /// What the operator is currently waiting for.
@@ -120,6 +120,17 @@ struct Site {
     ledger: Rc<RefCell<Ledger>>,
     cell: Cell,
     apps: Apps,
+}
+
+impl Site {
+    /// The table with the triggers, which is partitioned for half of the seeds.
+    fn notes(&self) -> TableId {
+        TableId::partitioned(b'/', 1).filter(|_| self.shared.plan.seed % 8 < 4).unwrap_or(TableId(22))
+    }
+}
+
+fn note_key(number: u64) -> String {
+    format!("{}/note-{number}", number % 6)
 }
 
 #[derive(Default)]

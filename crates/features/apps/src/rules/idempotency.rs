@@ -7,8 +7,8 @@
 use super::rows::{Due, RunPlace, number_of};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
-use skein_model::apps::Provenance;
-use skein_model::{Ttl, TxClock, Value};
+use skein_model::apps::{Ancestry, Provenance};
+use skein_model::{TableId, Ttl, TxClock, Value};
 use std::time::Duration;
 
 const KEPT_DAYS: u32 = 14;
@@ -32,6 +32,41 @@ pub(crate) fn of_transaction(
     (step, earlier): (&str, usize),
 ) -> Provenance {
     derive(cause, &[app.as_bytes(), handler.as_bytes(), step.as_bytes(), &(earlier as u64).to_le_bytes()])
+}
+
+/// The cause of the events that no record lists, because a second execution of `transaction` may
+/// choose others. `names` identifies all of them, in any order.
+pub(crate) fn unrecorded(transaction: Provenance, mut names: Vec<u128>) -> Provenance {
+    let Ancestry { root, digest } =
+        transaction.ancestry.unwrap_or(Ancestry { root: transaction.id, digest: 0 });
+    names.sort_unstable();
+    let names = Vec::from_iter(names.into_iter().flat_map(u128::to_le_bytes));
+    let digest = number_of(&[&digest.to_le_bytes(), &transaction.id.to_le_bytes(), &names]) as u64;
+    Provenance { ancestry: Some(Ancestry { root, digest }), ..transaction }
+}
+
+/// The identities of the two records that the descendants of an unrecorded transaction share. The
+/// first states that one of them has written to a group, and the second that it had this ancestry.
+pub(crate) fn ancestry_marks(transaction: Provenance) -> Option<[Provenance; 2]> {
+    let Ancestry { root, digest } = transaction.ancestry?;
+    let root = Provenance { id: root, ..transaction };
+    Some([derive(root, &[b"descendants"]), derive(root, &[b"ancestry", &digest.to_le_bytes()])])
+}
+
+/// The rows of a group that a transaction has read or written, as they were before it. They let a
+/// second execution repeat the transaction's other effects. Erasure removes them, so they are not
+/// part of the record.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct SeenRows(pub(crate) Vec<(TableId, Bytes, Option<Value>)>);
+
+impl SeenRows {
+    /// The start of the keys under which they are stored.
+    pub(crate) const KEY_PREFIX: [u8; 4] = [0xff; 4];
+
+    /// The ID in the key of a transaction's rows.
+    pub(crate) fn id(transaction: Provenance) -> u128 {
+        u128::from(u32::from_be_bytes(SeenRows::KEY_PREFIX)) << 96 | derive(transaction, &[b"rows"]).id
+    }
 }
 
 /// Replaces the last four bytes of an ID with a row hash.
@@ -91,7 +126,8 @@ skein_testkit::golden_layout!(
     golden_app_idempotency,
     skein_model::CellVersion::V0_10,
     IdempotencyRecord,
-    Provenance
+    Provenance,
+    SeenRows
 );
 
 #[cfg(test)]

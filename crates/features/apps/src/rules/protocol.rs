@@ -9,7 +9,7 @@ use serde::{Deserialize, Deserializer, Serialize, de};
 use serde_json::value::RawValue;
 use skein_model::limits::{CONTENT_TYPE_BYTES_MAX, KEY_BYTES_MAX, VALUE_BYTES_MAX};
 use skein_model::patch::too_deep_at;
-use skein_model::{ContentType, TxClock, Value};
+use skein_model::{ContentType, KeyRange, TxClock, Value};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -146,7 +146,10 @@ pub(crate) struct Report {
     #[serde(deserialize_with = "bounded")]
     pub(crate) log: Vec<String>,
     get: Option<Box<Item>>,
-    scan: Option<ScanQuestion>,
+    scan: Option<RangeRequest>,
+    count: Option<Box<RangeRequest>>,
+    #[serde(rename = "deleteRange")]
+    delete_range: Option<Box<RangeRequest>>,
     id: Option<String>,
     query: Option<Box<QueryRequest>>,
     secret: Option<String>,
@@ -198,14 +201,29 @@ pub(crate) struct Item {
     headers: Option<Box<RawValue>>,
 }
 
+/// A scan, a count or a deletion of a key range.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-pub(crate) struct ScanQuestion {
+pub(crate) struct RangeRequest {
     pub(crate) table: String,
-    pub(crate) from: Option<String>,
-    pub(crate) to: Option<String>,
+    prefix: Option<String>,
+    from: Option<String>,
+    to: Option<String>,
     pub(crate) limit: Option<usize>,
     pub(crate) phantoms: Option<String>,
+}
+
+impl RangeRequest {
+    /// The keys that have the prefix and are between the bounds. There may be none.
+    pub(crate) fn keys(&self) -> KeyRange {
+        let prefixed = KeyRange::of_prefix(self.prefix.as_deref().unwrap_or_default().as_bytes());
+        let between = KeyRange {
+            start: self.from.clone().unwrap_or_default().into(),
+            end: self.to.clone().map(Bytes::from),
+        };
+        let start = (&prefixed.start).max(&between.start).clone();
+        prefixed.intersection(&between).unwrap_or(KeyRange { end: Some(start.clone()), start })
+    }
 }
 
 /// A query on an index. The bounds are JSON, and `null` is kept so that it can be rejected.
@@ -229,7 +247,9 @@ pub(crate) struct QueryRequest {
 #[derive(Debug)]
 pub(crate) enum Request {
     Get(Box<Item>),
-    Scan(ScanQuestion),
+    Scan(RangeRequest),
+    Count(Box<RangeRequest>),
+    DeleteRange(Box<RangeRequest>),
     Query(Box<QueryRequest>),
     Id(String),
     Secret(String),
@@ -357,6 +377,7 @@ impl Report {
             .into_iter()
             .chain([self.timers.is_some(), only_waits])
             .chain(texts)
+            .chain([&self.count, &self.delete_range].map(Option::is_some))
             .chain([self.scan.is_some(), self.query.is_some(), self.finish, self.pause])
             .filter(|it| *it)
             .count()
@@ -390,6 +411,8 @@ impl Report {
         let error = self.refuse.map(refusal).or(self.error.take().map(|why| AppError::Failed(clipped(why))));
         (self.get.take().map(Request::Get))
             .or(self.scan.take().map(Request::Scan))
+            .or(self.count.take().map(Request::Count))
+            .or(self.delete_range.take().map(Request::DeleteRange))
             .or(self.query.take().map(Request::Query))
             .or(self.secret.take().map(Request::Secret))
             .or(self.id.take().map(Request::Id))

@@ -9,12 +9,12 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 use skein_api::apps::{StepInfo, WorkflowInfo};
-use skein_cell::RequestError;
+use skein_cell::{RequestError, ScanRow};
 use skein_model::access::Caller;
 use skein_model::anchor::place;
 use skein_model::apps::{AppVersion, EventKey, Provenance, RowChange};
 use skein_model::system_tables::{APP_EVENTS, APP_RUN_EXPIRY, APP_RUNS};
-use skein_model::{ContentType, Expect, Patch, RowOp, TxClock, Value, WriteOp, binary};
+use skein_model::{ContentType, Expect, Patch, RowOp, TableId, TxClock, Value, WriteOp, binary};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -34,7 +34,7 @@ pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, AppError> {
     bytes.strip_prefix(&[FORMAT]).and_then(|it| postcard::from_bytes(it).ok()).ok_or_else(unreadable)
 }
 
-fn unreadable() -> AppError {
+pub(crate) fn unreadable() -> AppError {
     AppError::Rows(RequestError::Damaged { detail: "a stored app record has an unknown format".to_owned() })
 }
 
@@ -378,6 +378,15 @@ impl Event {
             }
             None => number_of(&[&self.first.prefix(), &self.first.hash.to_le_bytes()]),
         }
+    }
+}
+
+/// Decodes a row of [`APP_EVENTS`] or of the dead letters, if a trigger has created it. Returns the
+/// change, the timestamp of its write, and the event's first key.
+pub fn trigger_event(table: TableId, row: &ScanRow) -> Option<(RowChange, TxClock, EventKey)> {
+    match Event::decode(EventKey::of_row(table, &row.key)?, row.time, row.value.as_ref()?).ok()? {
+        Event { input: Input::Change(change), time, first, .. } => Some((change, time, first)),
+        _ => None,
     }
 }
 

@@ -1,15 +1,15 @@
 //! One attempt to run a handler: the exchange of messages with its worker.
 
 mod query;
+mod ranges;
 
+use super::Apps;
 use super::draft::{Draft, Emitted, Row, Seen};
 use super::stats::Running;
-use super::{Apps, value_bytes};
 use crate::rules::error::AppError;
 use crate::rules::manifest::{Listener, addressed, check_callable, listeners};
 use crate::rules::protocol::{
-    Call, DATA_BYTES_MAX, FlowQuestion, Item, Object, Report, Request, ScanQuestion, ToWorker, array,
-    clipped, parse_delay,
+    Call, DATA_BYTES_MAX, FlowQuestion, Item, Object, Report, Request, ToWorker, array, clipped, parse_delay,
 };
 use crate::rules::redaction::{contains_secret, redact};
 use crate::rules::retry::Cause;
@@ -18,12 +18,12 @@ use crate::workers::{Lease, UsualReads, WorkerError};
 use base64::Engine as _;
 use bytes::Bytes;
 use skein_catalog::CatalogState;
-use skein_cell::{RequestError, ScanRequest, ScanRow};
+use skein_cell::{RequestError, ScanRow};
 use skein_model::access::{Action, Caller, Principal, TableRef};
 use skein_model::apps::{App, AppVersion, Secret};
 use skein_model::limits::{BATCH_BYTES_MAX, BATCH_OPS_MAX, VALUE_BYTES_MAX};
 use skein_model::{Cost, KeyRange, RowOp, TableId, TtlRule, TxClock, Value, WriteOp, row_hash};
-use std::collections::BTreeMap;
+use skein_server::handlers::ranges::RANGE_OPS_MAX;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
@@ -153,6 +153,11 @@ impl Scope {
             return Err(AppError::refused(403, detail).into());
         }
         Ok(())
+    }
+
+    fn check_may_write(&self) -> Result<(), AppError> {
+        let why = "the handler attempted a write, which GET does not allow; use POST";
+        if self.may_write { Ok(()) } else { Err(AppError::BadRequest(why.to_owned())) }
     }
 
     fn table(&self, name: &str) -> Result<TableId, Stop> {
@@ -388,6 +393,8 @@ impl<'a> Attempt<'a> {
                     Err(stop) => Err(stop),
                 },
                 Request::Scan(question) => self.scan(question).await,
+                Request::Count(range) => Box::pin(self.count(*range)).await,
+                Request::DeleteRange(range) => self.delete_range(&range),
                 Request::Query(query) => Box::pin(self.query(*query)).await,
                 Request::Secret(name) => self.secret(&name).await,
                 Request::Id(table) => self.draw_key(&table),
@@ -475,14 +482,20 @@ impl<'a> Attempt<'a> {
         self.check_scans().await
     }
 
-    /// Rejects a transaction whose writes depend on a scan, unless the handler allows phantoms.
+    /// Makes sure that the commit validates the ranges on which the transaction's writes depend.
     pub(super) async fn check_scans(&mut self) -> Result<(), Stop> {
-        if self.draft.has_effects() && (self.draft.has_strict_scan || !self.claim_absent_values().await?) {
+        if !self.draft.has_effects() {
+            return Ok(());
+        }
+        self.claim_absent_values().await?;
+        if self.draft.has_unheld_scan {
             return Err(failed(
-                "a read-write transaction cannot detect rows inserted into the range of a scan or query; pass \
-                 {phantoms: \"allowed\"}, and if inserts matter, also read a row that every insert \
-                 updates",
+                "before cell version 0.10, a read-write transaction cannot detect rows inserted into a range \
+                 that it has read; run `skein upgrade finalize`, or pass {phantoms: \"allowed\"}",
             ));
+        }
+        if RANGE_OPS_MAX < self.draft.holds.len() {
+            return Err(too_large("scans, counts and queries if it also writes", RANGE_OPS_MAX));
         }
         Ok(())
     }
@@ -493,6 +506,7 @@ impl<'a> Attempt<'a> {
         let counts = [
             (reads.len(), "rows to read", BATCH_OPS_MAX),
             (writes.len(), "rows to write", BATCH_OPS_MAX),
+            (self.draft.deleted_ranges().count(), "ranges to delete", RANGE_OPS_MAX),
             (emits.len(), "events", BATCH_OPS_MAX),
             (*bytes, "bytes of rows and events", BATCH_BYTES_MAX),
             (*read_bytes, "bytes of values to read", Cost::TRANSACTION.work),
@@ -502,12 +516,8 @@ impl<'a> Attempt<'a> {
     }
 
     async fn take_effects(&mut self, report: Report) -> Result<(), Stop> {
-        let has_effects = !report.write.is_empty() || !report.emit.is_empty();
-        if has_effects && !self.scope.may_write {
-            return Err(AppError::BadRequest(
-                "the handler attempted a write, which GET does not allow; use POST".into(),
-            )
-            .into());
+        if !report.write.is_empty() || !report.emit.is_empty() {
+            self.scope.check_may_write()?;
         }
         for item in report.write {
             self.write(item).await?;
@@ -521,7 +531,7 @@ impl<'a> Attempt<'a> {
                 self.draft.bytes += data.bytes.len() + key.as_ref().map_or(0, Bytes::len);
                 let sender = self.scope.sender_of(&item.name);
                 let (key, data) = (key.clone(), data.clone());
-                self.draft.emits.push(Emitted { to, key, due, data, sender, provenance: None });
+                self.draft.emits.push(Emitted { to, key, lane: None, due, data, sender, provenance: None });
             }
             self.check_limits_soon()?;
         }
@@ -565,7 +575,7 @@ impl<'a> Attempt<'a> {
         let ttl = match self.draft.writes.get(&row).or(self.earlier.writes.get(&row)).filter(|_| ttl.keeps) {
             Some(RowOp { op: WriteOp::Delete, .. }) => TtlRule { keeps: false, ..ttl },
             Some(earlier) => TtlRule { ttl: earlier.ttl, keeps: earlier.keeps_ttl },
-            None => ttl,
+            None => TtlRule { keeps: ttl.keeps && !self.draft.is_in_deleted_range(&row), ..ttl },
         };
         self.draft.write(RowOp::new(row.0, row.1, op).with_ttl(ttl));
         Ok(())
@@ -616,38 +626,8 @@ impl<'a> Attempt<'a> {
         Ok(answer)
     }
 
-    async fn scan(&mut self, question: ScanQuestion) -> Result<Bytes, Stop> {
-        let ScanQuestion { table, from, to, limit, phantoms } = question;
-        let table = self.scope.table(&table)?;
-        let keys = KeyRange { start: from.unwrap_or_default().into(), end: to.map(Bytes::from) };
-        self.scope.check(Action::Read {
-            table: TableRef::Table(table),
-            start: &keys.start,
-            end: keys.end.as_deref(),
-        })?;
-        self.scope.begin_read(table, || keys.clone())?;
-        self.draft.scans += 1;
-        self.draft.has_strict_scan |= phantoms.as_deref() != Some("allowed");
-        self.check_is_first()?;
-        let own = self.draft.writes_to(table).filter(|(key, _)| keys.contains(key));
-        let own = Vec::from_iter(own.map(|(key, value)| Found { key: key.clone(), time: None, value }));
-        let wanted = rows_wanted(limit);
-        let mut request = ScanRequest { keys_only: false, ..ScanRequest::keys(table, keys.start, keys.end) };
-        request.window.until = self.scope.snapshot;
-        let (stored, _) =
-            self.apps.scan(request, (wanted + own.len(), VALUE_BYTES_MAX), self.scope.deadline).await?;
-        self.count_scanned(value_bytes(&stored))?;
-        let mut rows = BTreeMap::new();
-        rows.extend(stored.into_iter().map(Found::from).chain(own).map(|row| (row.key.clone(), row)));
-        let rows: Vec<_> = rows.into_values().filter(|row| row.value.is_some()).take(wanted).collect();
-        let known = self.draft.reads.len();
-        let response = self.return_rows(table, &rows, limit)?;
-        self.draft.scanned += self.draft.reads.len() - known;
-        Ok(response)
-    }
-
-    /// A commit cannot validate a whole range, so a call that reads one must not follow other calls
-    /// in a shared commit.
+    /// A range is not merged with the writes of other calls, so a call that uses one must not
+    /// follow other calls in a shared commit.
     fn check_is_first(&self) -> Result<(), Stop> {
         if self.earlier.reads.is_empty() && self.earlier.writes.is_empty() {
             Ok(())
@@ -666,14 +646,24 @@ impl<'a> Attempt<'a> {
         Ok(())
     }
 
-    /// Adds the result of a scan or query to the read set, and encodes it for the worker.
-    fn return_rows(&mut self, table: TableId, rows: &[Found], limit: Option<usize>) -> Result<Bytes, Stop> {
+    /// Encodes the result of a scan or query for the worker. Unless its range `is_held`, the rows
+    /// join the read set.
+    fn return_rows(
+        &mut self,
+        table: TableId,
+        rows: &[Found],
+        limit: Option<usize>,
+        is_held: bool,
+    ) -> Result<Bytes, Stop> {
+        if BATCH_OPS_MAX < rows.len() {
+            return Err(too_large("rows in the result of a scan or query", BATCH_OPS_MAX));
+        }
         if limit.is_none() && SCAN_ROWS < rows.len() {
             return Err(failed(format!("the range has more than {SCAN_ROWS} rows; specify a limit")));
         }
         for Found { key, time, value } in rows {
             refuse_large(value.as_ref())?;
-            time.map_or(Ok(()), |time| self.saw(&(table, key.clone()), (time, true)))?;
+            time.filter(|_| !is_held).map_or(Ok(()), |time| self.saw(&(table, key.clone()), (time, true)))?;
         }
         let rows = rows.iter().map(|row| Object::new().key(Some(&row.key)).value(row.value.as_ref()).end());
         Ok(Object::new().raw("rows", &array(rows)).end())

@@ -9,7 +9,7 @@ use super::attempt::{Attempt, Scope, Stop};
 use super::draft::{Draft, Emitted};
 use crate::rules::error::AppError;
 use crate::rules::idempotency::Output;
-use crate::rules::manifest::{Listener, addressed, check_callable};
+use crate::rules::manifest::{addressed, check_callable};
 use crate::rules::protocol::{Call, check_data};
 use crate::rules::rows::{Due, Ending, RunHead, RunId, RunPlace, Sender, encode, later, number_of};
 use crate::workers::Waiter;
@@ -353,36 +353,39 @@ impl Apps {
         if listeners.is_empty() {
             return Err(no_handler(app, name));
         }
-        let is_full = |it: &&Listener| {
-            u64::from(it.app.version.manifest.limits.waiting_events)
-                <= self.0.stats.waiting(run.hash(), it.queue)
+        let sender = Sender {
+            name: caller.as_ref().map(|it| it.user.clone()),
+            caller: caller.clone(),
+            is_synchronous: call.request.mode == CallMode::Now && listeners.len() == 1,
         };
-        let full = listeners.iter().find(is_full).map(|it| it.app.version.manifest.limits.waiting_events);
+        let provenance = call.provenance().filter(|_| self.keeps_records());
+        let mut emits = Vec::from_iter(listeners.into_iter().map(|to| Emitted {
+            to,
+            key: key.clone(),
+            lane: None,
+            due,
+            data: data.clone(),
+            sender: sender.clone(),
+            provenance,
+        }));
+        self.assign_lanes(&mut emits).await?;
+        let limit_reached = |Emitted { to, lane, .. }: &Emitted| {
+            let limit = to.app.version.manifest.limits.waiting_events;
+            let waiting = |hash| self.0.stats.waiting(hash, to.queue);
+            (u64::from(limit) <= waiting(run.hash()).max(lane.map_or(0, waiting))).then_some(limit)
+        };
+        let full = emits.iter().find_map(limit_reached);
         let runs = self.possible_runs(app, call).await?;
         if full.is_none() {
             let now = self.now();
             let ends = later(due.map_or(now, |due| due.time(now)), RunPlace::KEPT);
             let root = has_record.then(|| RunPlace::root(run, ends, app.version.manifest.limits.run_events));
             let mut ops = Vec::new();
-            let begin = root.as_ref().map(|it| it.begin(call.head(listeners.len()), now));
+            let begin = root.as_ref().map(|it| it.begin(call.head(emits.len()), now));
             for [head, expiry] in begin.into_iter().chain(call.redirects(&runs, now)) {
                 ops.extend([RowOp { expect: vec![Expect::Absent], ..head }, expiry]);
             }
-            let sender = Sender {
-                name: caller.as_ref().map(|it| it.user.clone()),
-                caller: caller.clone(),
-                is_synchronous: call.request.mode == CallMode::Now && listeners.len() == 1,
-            };
-            let provenance = call.provenance().filter(|_| self.keeps_records());
-            let emits = listeners.into_iter().map(|to| Emitted {
-                to,
-                key: key.clone(),
-                due,
-                data: data.clone(),
-                sender: sender.clone(),
-                provenance,
-            });
-            ops.extend(self.event_ops(emits.collect(), root.as_ref().map(|root| (root, 0)), 0, run.hash()));
+            ops.extend(self.event_ops(emits, root.as_ref().map(|root| (root, 0)), 0, run.hash()));
             if self.commit(ops, None, deadline).await?.is_ok() {
                 return Ok(if has_record { Called::Began(run) } else { Called::Queued });
             }
@@ -520,7 +523,8 @@ impl Apps {
             }
             let rows = turn.draft.reads.len() + turn.draft.writes.len() + turn.own_ops.len();
             let is_large = SHARED_ROWS_MAX < rows || SHARED_BYTES_MAX < turn.draft.bytes;
-            if runs_alone || is_large || turn.draft.scans != 0 || SHARED_WITHIN < began.elapsed() {
+            let has_ranges = turn.draft.scans != 0 || turn.draft.deleted_ranges().next().is_some();
+            if runs_alone || is_large || has_ranges || SHARED_WITHIN < began.elapsed() {
                 break;
             }
         }
@@ -594,6 +598,7 @@ impl Apps {
             Err(_) => draft.discard_effects(),
         }
         draft.reads.extend(heads);
+        self.assign_lanes(&mut draft.emits).await?;
         if !turn.calls.is_empty()
             && (SHARED_BYTES_MAX < draft.bytes || turn.draft.is_hidden_by(&draft, &scope.state))
         {

@@ -95,8 +95,11 @@ impl Apps {
                         ops.push(RowOp { expect: vec![Expect::VersionIn(vec![row.time])], ..deletion });
                         (event.former_run, event.place) = (event.run(), None);
                         // An administrator who retries one specific event has approved it, so clear
-                        // the caller to skip the permission check.
+                        // the caller and the ancestry to skip their checks.
                         event.sender.caller.take_if(|_| id.is_some());
+                        if let Some(provenance) = event.provenance.as_mut().filter(|_| id.is_some()) {
+                            provenance.ancestry = None;
+                        }
                         (event.flow.version, event.retry) = (None, None);
                         ops.extend(
                             EventKey::of_row(DEAD_LETTERS, &row.key)

@@ -1,8 +1,9 @@
 //! Optimistic concurrency control for handlers: the read set and the buffered writes of an
 //! uncommitted transaction.
 //!
-//! Reads see the current state and take no locks. The commit requires each row to be unchanged
-//! since it was read, so the transaction is strictly serializable at its commit timestamp.
+//! Reads see the current state and take no locks. The commit requires each row and range to be
+//! unchanged since it was read, so the transaction is strictly serializable at its commit
+//! timestamp.
 
 use super::Apps;
 use crate::rules::error::AppError;
@@ -14,7 +15,8 @@ use skein_catalog::CatalogState;
 use skein_model::apps::{EventKey, Provenance};
 use skein_model::index::{Index, IndexKey};
 use skein_model::planted::{self, Bug};
-use skein_model::{Expect, RowOp, TableId, TxClock, Value, WriteOp};
+use skein_model::system_tables::RANGES;
+use skein_model::{Expect, KeyRange, RangeOp, RowOp, TableId, TxClock, Value, WriteOp};
 use std::collections::BTreeMap;
 use tokio::time::Instant;
 
@@ -28,6 +30,8 @@ pub(super) type Seen = (TxClock, bool);
 pub(super) struct Emitted {
     pub(super) to: Listener,
     pub(super) key: Option<Bytes>,
+    /// The hash of the key, once [`Apps::assign_lanes`] has set it.
+    pub(super) lane: Option<u32>,
     /// When the event is due. `None` means at the commit timestamp.
     pub(super) due: Option<Due>,
     pub(super) data: Value,
@@ -38,6 +42,9 @@ pub(super) struct Emitted {
 #[derive(Debug, Default)]
 pub(super) struct Draft {
     pub(super) reads: BTreeMap<Row, Seen>,
+    /// The holds on ranges, by their keys in [`RANGES`], with the timestamp of the first read.
+    pub(super) holds: BTreeMap<Bytes, TxClock>,
+    /// The writes, including the deletions of ranges. The write of a row follows those deletions.
     pub(super) writes: BTreeMap<Row, RowOp>,
     pub(super) emits: Vec<Emitted>,
     /// The size of the keys and values in `reads`, `writes` and `emits`.
@@ -46,8 +53,8 @@ pub(super) struct Draft {
     pub(super) read_bytes: usize,
     /// The number of scans.
     pub(super) scans: usize,
-    /// Whether any scan disallowed phantoms.
-    pub(super) has_strict_scan: bool,
+    /// Whether a scan needs a hold that the cell version lacks.
+    pub(super) has_unheld_scan: bool,
     /// For each unique index, the values that queries did not find, with the timestamp of the first
     /// such query.
     pub(super) absent_values: BTreeMap<(TableId, Index), BTreeMap<IndexKey, TxClock>>,
@@ -55,21 +62,61 @@ pub(super) struct Draft {
     pub(super) scanned: usize,
 }
 
+fn size(op: &RowOp) -> usize {
+    op.key.len() + if let WriteOp::Update(value) = &op.op { value.bytes.len() } else { 0 }
+}
+
 impl Draft {
     /// The transaction's buffered write to a row, if any.
     pub(super) fn written(&self, row: &Row) -> Option<Option<Value>> {
-        match &self.writes.get(row)?.op {
-            WriteOp::Update(value) => Some(Some(value.clone())),
-            _ => Some(None),
+        match self.writes.get(row).map(|write| &write.op) {
+            Some(WriteOp::Update(value)) => Some(Some(value.clone())),
+            Some(_) => Some(None),
+            None => self.is_in_deleted_range(row).then_some(None),
         }
     }
 
     pub(super) fn write(&mut self, op: RowOp) {
-        let bytes = |op: &RowOp| {
-            op.key.len() + if let WriteOp::Update(value) = &op.op { value.bytes.len() } else { 0 }
+        let row = (op.table, op.key.clone());
+        let replaced = if op.op == WriteOp::Delete && self.is_in_deleted_range(&row) {
+            self.writes.remove(&row)
+        } else {
+            self.bytes += size(&op);
+            self.writes.insert(row, op)
         };
-        self.bytes += bytes(&op);
-        self.bytes -= self.writes.insert((op.table, op.key.clone()), op).as_ref().map_or(0, bytes);
+        self.bytes -= replaced.as_ref().map_or(0, size);
+    }
+
+    /// Deletes a range, including the rows that the transaction has written so far.
+    pub(super) fn delete_range(&mut self, range: &RangeOp) {
+        let covered = self.writes.extract_if(.., |(table, key), _| range.contains(*table, key));
+        self.bytes -= covered.map(|(_, op)| size(&op)).sum::<usize>();
+        self.write(range.row_op());
+    }
+
+    pub(super) fn deleted_ranges(&self) -> impl Iterator<Item = RangeOp> {
+        self.writes.range((RANGES, Bytes::new())..).map_while(|(_, op)| op.range())
+    }
+
+    pub(super) fn is_in_deleted_range(&self, (table, key): &Row) -> bool {
+        self.deleted_ranges().any(|range| range.contains(*table, key))
+    }
+
+    /// The parts of a key range that the transaction has not deleted, in order. None is empty.
+    pub(super) fn undeleted_parts(&self, table: TableId, keys: &KeyRange) -> Vec<KeyRange> {
+        let mut parts = Vec::from_iter(keys.intersection(keys));
+        for RangeOp { keys: deleted, .. } in self.deleted_ranges().filter(|range| range.table == table) {
+            let before = KeyRange { start: Bytes::new(), end: Some(deleted.start) };
+            let outside = [Some(before), deleted.end.map(|start| KeyRange { start, end: None })];
+            let rest = |part| outside.iter().flatten().filter_map(move |side| side.intersection(part));
+            parts = parts.iter().flat_map(rest).collect();
+        }
+        parts
+    }
+
+    /// Requires that a range is as it was at this timestamp.
+    pub(super) fn hold(&mut self, range: &RangeOp, read: TxClock) {
+        self.holds.entry(range.key()).and_modify(|first| *first = read.min(*first)).or_insert(read);
     }
 
     pub(super) fn has_effects(&self) -> bool {
@@ -87,8 +134,8 @@ impl Draft {
         self.scans + self.reads.len() - self.scanned
     }
 
-    /// Whether this is a read-only transaction that is serializable only on a snapshot, because a
-    /// commit cannot validate its ranges.
+    /// Whether this is a read-only transaction that is serializable only on a snapshot, which is
+    /// cheaper than holding its ranges.
     pub(super) fn needs_snapshot(&self) -> bool {
         !self.has_effects() && self.scans != 0 && 1 < self.read_count()
     }
@@ -126,6 +173,7 @@ impl Draft {
     /// Merges in a later transaction that has seen this transaction's writes.
     pub(super) fn absorb(&mut self, next: Draft) {
         self.reads.extend(next.reads);
+        self.holds.extend(next.holds);
         self.writes.extend(next.writes);
         self.bytes += next.bytes;
         self.scans += next.scans;
@@ -140,6 +188,11 @@ impl Draft {
             op.expect.extend(self.reads.remove(&row).into_iter().flat_map(expect));
             ops.push(op);
         }
+        let ranges = self.holds.into_iter().filter(|_| !planted::is(Bug::LostHold));
+        ops.extend(ranges.map(|(key, read)| RowOp {
+            expect: vec![Expect::NotAfter(read)],
+            ..RowOp::new(RANGES, key, WriteOp::Hold)
+        }));
         let holds = self.reads.into_iter().filter(|_| !planted::is(Bug::LostHold));
         ops.extend(holds.map(|((table, key), seen)| RowOp {
             expect: expect(seen),
@@ -188,8 +241,9 @@ impl Apps {
         home: u32,
     ) -> Vec<RowOp> {
         let (wall, first_id) = (self.now(), self.0.cell.random_u64() >> 1);
-        let op = |(number, Emitted { to, key, due, data, sender, provenance }): (u32, Emitted)| {
-            let hash = key.as_ref().map_or_else(|| self.beside(home), |key| to.app.key_hash(key));
+        let op = |(number, Emitted { to, key, lane, due, data, sender, provenance }): (u32, Emitted)| {
+            assert_eq!(key.is_some(), lane.is_some(), "an event with a key has been assigned its lane");
+            let hash = lane.unwrap_or_else(|| self.beside(home));
             let now = if let Some(Due::After(_)) = due { self.timer_now() } else { wall };
             let since = if matches!(due, Some(Due::At(time)) if now < time) { TxClock::ZERO } else { now };
             // Keep an absolute time that has passed, because this peer's clock may be ahead.

@@ -286,8 +286,10 @@ impl Apps {
                 self.run_workflow(&owner, &mut attempt, (lease, call), position, &mut stored, fetches).await
             } else if precedents.as_ref().is_some_and(|it| it.replace_handler(cannot_repeat)) {
                 lease.release();
+                self.report_lacking_rows(&owner, precedents.as_ref());
                 Ok(None)
             } else {
+                attempt.draft = precedents.as_ref().map(Precedents::first_draft).unwrap_or_default();
                 attempt.run(lease, call).await.map(|()| None)
             };
             let step = position.as_ref().and_then(|it| it.open.as_ref()?.precedents.as_ref());
@@ -329,13 +331,9 @@ impl Apps {
                 {
                     Err(Stop::Again)
                 }
-                // The handler has seen its own earlier writes. The first outcome stands.
+                // The first outcome stands.
                 Err(Stop::Error(error)) if is_repeated && !error.passes() && cause != Cause::Worker => {
-                    let line = format!(
-                        "a transaction has already written to a replication group, but its other writes could \
-                         not be repeated after the restore: {error}"
-                    );
-                    self.0.stats.log(self, &owner.app.name, &owner.name, vec![line]);
+                    self.report_undone(&owner, &error);
                     carried.cannot_repeat = true;
                     Err(Stop::Again)
                 }
@@ -369,6 +367,21 @@ impl Apps {
         Ok(handled)
     }
 
+    fn report_undone(&self, owner: &Owner, why: &dyn std::fmt::Display) {
+        let line = format!(
+            "a transaction has already written to a replication group, but its other writes could not be \
+             repeated after the restore: {why}"
+        );
+        self.0.stats.log(self, &owner.app.name, &owner.name, vec![line]);
+    }
+
+    /// Logs if a record replaces a handler that had further effects.
+    pub(super) fn report_lacking_rows(&self, owner: &Owner, precedents: Option<&Precedents>) {
+        if precedents.is_some_and(Precedents::lacks_rows) {
+            self.report_undone(owner, &"the rows that it saw were too large to keep, or have been erased");
+        }
+    }
+
     /// Returns the event's outcome if it must not run now.
     async fn hold_back(&self, owner: &Owner, stored: &mut StoredEvent) -> Result<Option<Handled>, Stop> {
         let StoredEvent { key, time, read_time, event } = &*stored;
@@ -388,9 +401,7 @@ impl Apps {
                 Some(Handled::Gone)
             }
             (None, Err(error)) => Some(self.fail_event(owner, stored, &error, Cause::default(), None).await?),
-            (None, Ok(())) => {
-                self.follows_other_lane(&owner.app, stored).await?.then(|| Handled::Later(later(now, YIELD)))
-            }
+            (None, Ok(())) => None,
         })
     }
 
@@ -460,7 +471,7 @@ impl Apps {
         let mut attempt = Attempt::new(self, scope, &nothing);
         attempt.run(lease, call).await?;
         let (mut draft, scope) = attempt.into_parts();
-        if draft.needs_snapshot() {
+        if draft.needs_snapshot() || precedents.first().is_some_and(|it| !it.may_share(&draft)) {
             return Ok(false);
         }
         let rest = precedents.get(1..).unwrap_or_default();
@@ -554,7 +565,11 @@ impl Apps {
             if scope.snapshot.is_some() && !draft.has_effects() {
                 draft.reads.clear();
             }
-            let emits = std::mem::take(&mut draft.emits);
+            if !draft.has_effects() {
+                draft.holds.clear();
+            }
+            let mut emits = std::mem::take(&mut draft.emits);
+            self.assign_lanes(&mut emits).await?;
             ops.extend(self.children(owner, &mut event, emits));
             ops.extend(draft.into_ops());
         }

@@ -4,25 +4,27 @@
 //! rows are not replicated, and a restore takes them back in time, whereas the rows of a
 //! replication group return from the other cells. The records travel with the latter.
 
-use super::attempt::Stop;
+use super::attempt::{Stop, failed};
 use super::draft::{Draft, Emitted, Row};
 use super::events::{Owner, StoredEvent};
 use super::runs::slice_of;
 use super::{Apps, step_deadline, with_prefix};
 use crate::rules::error::AppError;
 use crate::rules::idempotency::{
-    IdempotencyRecord, KEPT, Output, RELIABLE_FOR, RecordedEvent, derive, of_transaction,
+    IdempotencyRecord, KEPT, Output, RELIABLE_FOR, RecordedEvent, SeenRows, ancestry_marks, derive,
+    of_transaction, unrecorded,
 };
 use crate::rules::manifest::Listener;
-use crate::rules::rows::{Event, Input, Sender, decode, encode, later, number_of};
+use crate::rules::rows::{Event, Input, Sender, decode, encode, later, number_of, unreadable};
+use bytes::Bytes;
 use skein_catalog::CatalogState;
 use skein_catalog::geo::group::{GeoGroup, GeoRange};
 use skein_catalog::geo::state::Admission;
 use skein_cell::ScanRequest;
 use skein_model::apps::{Provenance, RecordKey};
 use skein_model::limits::VALUE_BYTES_MAX;
-use skein_model::system_tables::IDEMPOTENCY_RECORDS;
-use skein_model::{Attachment, CellVersion, RowOp, WriteOp};
+use skein_model::system_tables::{IDEMPOTENCY_RECORDS, RANGES};
+use skein_model::{Attachment, CellVersion, KeyRange, RangeOp, RowOp, TableId, Value, WriteOp};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -41,6 +43,9 @@ struct Found {
     /// Whether the record is for another cell's own copy of a tick or an expiry. That cell may have
     /// had other work to do, so the record counts only for its range.
     is_foreign: bool,
+    /// Whether the record is from another cell, or from before a restore or a rollback.
+    is_from_other_history: bool,
+    key: Bytes,
 }
 
 /// The earlier executions of one transaction.
@@ -50,6 +55,8 @@ pub(super) struct Precedents {
     /// allows this cell to write.
     state: Arc<CatalogState>,
     found: Vec<Found>,
+    /// What the handler must see to repeat the effects that a record lacks, if that is known.
+    seen_rows: Option<SeenRows>,
 }
 
 impl Precedents {
@@ -64,13 +71,52 @@ impl Precedents {
     }
 
     /// Whether the record replaces the handler. Otherwise the handler runs, to repeat the effects
-    /// that the restore has undone, unless it has just failed to do so (`has_failed`).
+    /// that the restore has undone, unless it cannot or has just failed to do so (`has_failed`).
     pub(super) fn replace_handler(&self, has_failed: bool) -> bool {
-        self.record().is_some_and(|record| has_failed || record.is_complete())
+        self.record().is_some_and(|record| has_failed || record.is_complete()) || self.lacks_rows()
     }
 
+    /// Whether effects stay undone, because the rows that the handler saw are not known.
+    pub(super) fn lacks_rows(&self) -> bool {
+        self.record().is_some_and(|record| !record.is_complete()) && self.seen_rows.is_none()
+    }
+
+    /// The draft with which the handler starts. In a second execution, it hides what the first has
+    /// written to a group, and all later changes to those rows.
+    pub(super) fn first_draft(&self) -> Draft {
+        let mut draft = Draft::default();
+        for (table, key, value) in self.seen_rows.iter().flat_map(|seen| &seen.0) {
+            draft.write(RowOp::new(
+                *table,
+                key.clone(),
+                value.clone().map_or(WriteOp::Delete, WriteOp::Update),
+            ));
+        }
+        draft
+    }
+
+    /// A deleted range counts as its first key; see [`Apps::check_deletion`].
     fn range_of(&self, (table, key): &Row) -> Option<(&GeoGroup, &GeoRange)> {
-        self.state.geo.range_of(*table, key).map(|(group, range)| (&**group, range))
+        let range = RangeOp::of(*table, key);
+        let (table, key) = range.as_ref().map_or((*table, key), |range| (range.table, &range.keys.start));
+        self.state.geo.range_of(table, key).map(|(group, range)| (&**group, range))
+    }
+
+    /// Whether a write fires a trigger again if a restore undoes it. A write to a group is never
+    /// repeated.
+    fn fires_again(&self, row: &Row) -> bool {
+        self.state.apps.triggers.iter().any(|it| it.table == row.0) && self.range_of(row).is_none()
+    }
+
+    /// Whether the changes in a trigger's batch may share this draft. After a restore they run one
+    /// by one, so they can share only what a record replaces, or what never reaches a group.
+    pub(super) fn may_share(&self, draft: &Draft) -> bool {
+        let groups = draft.writes.keys().map(|row| self.range_of(row).map(|(group, _)| &group.name));
+        match Vec::from_iter(BTreeSet::from_iter(groups))[..] {
+            [Some(_)] => true,
+            [] | [None] => draft.emits.is_empty() && !draft.writes.keys().any(|row| self.fires_again(row)),
+            _ => false,
+        }
     }
 
     /// Removes the writes to the groups that already have this transaction's writes.
@@ -80,11 +126,14 @@ impl Precedents {
         let counts = |it: &&Found| !it.is_foreign || it.exclusive_range.is_some_and(writes_to);
         let done: BTreeSet<&String> = self.found.iter().filter(counts).map(|it| &it.record.group).collect();
         draft.writes.retain(|row, _| self.range_of(row).is_none_or(|(group, _)| !done.contains(&group.name)));
+        // These rows may have left their group since.
+        for (table, key, _) in self.seen_rows.iter().flat_map(|seen| &seen.0) {
+            draft.writes.remove(&(*table, key.clone()));
+        }
     }
 
-    /// Returns one record for each group that the draft writes to. The transactions in `others`
-    /// share the draft, and get records without an output or events.
-    fn new_records(&self, draft: &Draft, output: &Output, others: &[Precedents]) -> Vec<RowOp> {
+    /// Each group that the draft writes to, with the range for its records and its write count.
+    fn written_groups(&self, draft: &Draft) -> Vec<(&GeoGroup, &GeoRange, usize)> {
         let mut ranges = BTreeMap::new();
         for (group, range) in draft.writes.keys().filter_map(|row| self.range_of(row)) {
             let (_, chosen, writes) = ranges.entry(&group.name).or_insert((group, range, 0));
@@ -94,31 +143,14 @@ impl Precedents {
                 *chosen = range;
             }
         }
-        let mut ops = Vec::new();
-        for (group, range, writes) in ranges.into_values() {
-            let mut write = |transaction: Provenance, output, events| {
-                let mut record = IdempotencyRecord {
-                    began: transaction.began,
-                    group: group.name.clone(),
-                    cell: group.me.clone(),
-                    has_other_writes: writes < draft.writes.len() || !self.found.is_empty(),
-                    output,
-                    events: Some(events),
-                };
-                let mut value = encode(&record);
-                if RECORD_BYTES_MAX < value.bytes.len() {
-                    record.events.take_if(|events| !events.is_empty());
-                    value = encode(&record);
-                }
-                let (site, share) = (self.state.home().site, &range.share);
-                let key = RecordKey { id: transaction.id, site, table: share.table, key: &share.keys.start };
-                let op = RowOp::new(IDEMPOTENCY_RECORDS, key.encode(), WriteOp::Update(value));
-                ops.push(RowOp { ttl: Some(KEPT), ..op });
-            };
-            write(self.transaction, output.clone(), draft.emits.iter().map(recorded).collect());
-            others.iter().for_each(|other| write(other.transaction, Output::default(), Vec::new()));
-        }
-        ops
+        ranges.into_values().collect()
+    }
+
+    /// The operation that stores a value under this ID, and replicates it as part of a range.
+    fn store(&self, id: u128, range: &GeoRange, value: Value) -> RowOp {
+        let (site, share) = (self.state.home().site, &range.share);
+        let key = RecordKey { id, site, table: share.table, key: &share.keys.start };
+        RowOp { ttl: Some(KEPT), ..RowOp::new(IDEMPOTENCY_RECORDS, key.encode(), WriteOp::Update(value)) }
     }
 
     /// The recorded events. Those for a handler that this cell lacks are dropped, like the events
@@ -129,9 +161,21 @@ impl Precedents {
             let app = self.state.apps.apps.get(&app)?;
             let to = Listener { app: app.clone(), queue: *app.queues.get(&handler)? };
             let sender = Sender { name: sender, ..Sender::default() };
-            Some(Emitted { to, key, due, data, sender, provenance: None })
+            Some(Emitted { to, key, lane: None, due, data, sender, provenance: None })
         };
         events.iter().filter_map(emitted).collect()
+    }
+}
+
+/// A record without an output or events.
+fn blank_record(transaction: Provenance, group: &GeoGroup) -> IdempotencyRecord {
+    IdempotencyRecord {
+        began: transaction.began,
+        group: group.name.clone(),
+        cell: group.me.clone(),
+        has_other_writes: false,
+        output: Output::default(),
+        events: Some(Vec::new()),
     }
 }
 
@@ -148,14 +192,22 @@ fn recorded(Emitted { to, key, due, data, sender, .. }: &Emitted) -> RecordedEve
 
 /// Gives a transaction's events their provenance. An event is identified by its handler and its
 /// key, or by its data if it has no key, because a second execution may emit only some of them.
-pub(super) fn trace_events(transaction: Provenance, emits: &mut [Emitted]) {
+///
+/// Unless a record lists the events, they get an [`Ancestry`](skein_model::apps::Ancestry).
+pub(super) fn trace_events(transaction: Provenance, emits: &mut [Emitted], is_recorded: bool) {
     let mut counts = BTreeMap::new();
-    for emitted in emits {
-        let Emitted { to, key, data, .. } = &*emitted;
+    let name_of = |Emitted { to, key, data, .. }: &Emitted| {
         let (app, handler) = (to.app.name.as_bytes(), to.handler().unwrap_or_default().as_bytes());
-        let name = number_of(&[app, handler, key.as_ref().unwrap_or(&data.bytes)]);
+        number_of(&[app, handler, key.as_ref().unwrap_or(&data.bytes)])
+    };
+    let names = Vec::from_iter(emits.iter().map(name_of));
+    let cause = match is_recorded {
+        true => Provenance { ancestry: None, ..transaction },
+        false => unrecorded(transaction, names.clone()),
+    };
+    for (emitted, name) in emits.iter_mut().zip(names) {
         let earlier = *counts.entry(name).and_modify(|count| *count += 1).or_insert(0u32);
-        emitted.provenance = Some(derive(transaction, &[&name.to_le_bytes(), &earlier.to_le_bytes()]));
+        emitted.provenance = Some(derive(cause, &[&name.to_le_bytes(), &earlier.to_le_bytes()]));
     }
 }
 
@@ -218,7 +270,7 @@ impl Apps {
         let (transaction, state) = (event.transaction((&owner.app.name, &owner.name), step), self.state());
         match may_be_repeated(event, &state) {
             true => self.precedents(transaction, step_deadline()).await.map(Some),
-            false => Ok(Some(Precedents { transaction, state, found: Vec::new() })),
+            false => Ok(Some(Precedents { transaction, state, found: Vec::new(), seen_rows: None })),
         }
     }
 
@@ -233,7 +285,27 @@ impl Apps {
     }
 
     async fn precedents(&self, transaction: Provenance, deadline: Instant) -> Result<Precedents, AppError> {
-        let (state, mut found) = (self.state(), Vec::new());
+        let state = self.state();
+        let found = self.find_records(&state, transaction, deadline).await?;
+        let mut seen_rows = Some(SeenRows::default());
+        for Found { key, .. } in found.iter().filter(|it| !it.is_foreign && !it.record.is_complete()) {
+            let key = RecordKey::of(IDEMPOTENCY_RECORDS, key).ok_or_else(unreadable)?;
+            let key = RecordKey { id: SeenRows::id(transaction), ..key }.encode();
+            match (self.read(IDEMPOTENCY_RECORDS, key, None, deadline).await?.value, &mut seen_rows) {
+                (Some(value), Some(seen)) => seen.0.extend(decode::<SeenRows>(&value.bytes)?.0),
+                _ => seen_rows = None,
+            }
+        }
+        Ok(Precedents { transaction, state, found, seen_rows })
+    }
+
+    async fn find_records(
+        &self,
+        state: &CatalogState,
+        transaction: Provenance,
+        deadline: Instant,
+    ) -> Result<Vec<Found>, AppError> {
+        let mut found = Vec::new();
         let request = with_prefix(IDEMPOTENCY_RECORDS, &transaction.id.to_be_bytes());
         let request = ScanRequest { slice: slice_of(transaction.id as u32), ..request };
         for row in self.scan(request, (usize::MAX, 4 * VALUE_BYTES_MAX), deadline).await?.0 {
@@ -251,11 +323,14 @@ impl Apps {
                     exclusive_range: place.and_then(|(_, range)| range.epochs.as_ref().map(|_| range.id)),
                     is_foreign: transaction.is_in_every_cell
                         && place.is_some_and(|(group, _)| group.me != record.cell),
+                    is_from_other_history: origin.site != state.home().site
+                        || place.is_none_or(|(_, range)| range.indexed_after.is_none_or(|it| row.time <= it)),
+                    key: row.key.clone(),
                     record,
                 });
             }
         }
-        Ok(Precedents { transaction, state, found })
+        Ok(found)
     }
 
     /// Prepares a draft for its commit. What an earlier execution has done replaces what this one
@@ -285,15 +360,116 @@ impl Apps {
             *draft = Draft::default();
         }
         self.check_writable(state, draft, deadline).await?;
-        trace_events(*transaction, &mut draft.emits);
-        for (row, op) in &mut draft.writes {
-            // A write to a group is never repeated, so its triggers fire only once.
-            if state.apps.triggers.iter().any(|it| it.table == row.0) && precedents.range_of(row).is_none() {
-                op.attached.push(Attachment::CausedBy(Box::new(*transaction)));
+        let (mut records, mut lists_events) =
+            (Vec::new(), precedents.record().is_some_and(|it| it.events.is_some()));
+        for (group, range, writes) in precedents.written_groups(draft) {
+            let mut record = IdempotencyRecord {
+                has_other_writes: writes < draft.writes.len() || !precedents.is_empty(),
+                output: output.clone(),
+                events: Some(draft.emits.iter().map(recorded).collect()),
+                ..blank_record(*transaction, group)
+            };
+            let mut value = encode(&record);
+            if RECORD_BYTES_MAX < value.bytes.len() {
+                record.events.take_if(|events| !events.is_empty());
+                value = encode(&record);
             }
+            lists_events |= record.events.is_some();
+            let mut values = BTreeMap::from([(transaction.id, value)]);
+            if !record.is_complete() {
+                let seen = self.seen_rows(precedents, group, draft, deadline).await?;
+                values.extend(seen.map(|seen| (SeenRows::id(*transaction), encode(&seen))));
+            }
+            let mut blank = Vec::from_iter(others.iter().map(|it| it.transaction));
+            for Precedents { transaction, .. } in [precedents].into_iter().chain(others) {
+                blank.extend(self.check_ancestry(state, *transaction, group, deadline).await?);
+            }
+            values.extend(blank.into_iter().map(|it| (it.id, encode(&blank_record(it, group)))));
+            records.extend(values.into_iter().map(|(id, value)| precedents.store(id, range, value)));
         }
-        precedents.new_records(draft, output, others).into_iter().for_each(|op| draft.write(op));
+        trace_events(*transaction, &mut draft.emits, lists_events);
+        let firing = Vec::from_iter(draft.writes.iter_mut().filter(|(row, _)| precedents.fires_again(row)));
+        let names = firing.iter().map(|((table, key), _)| number_of(&[&table.0.to_le_bytes(), key]));
+        let cause = unrecorded(*transaction, names.collect());
+        firing.into_iter().for_each(|(_, op)| op.attached.push(Attachment::CausedBy(Box::new(cause))));
+        records.into_iter().for_each(|op| draft.write(op));
         Ok(())
+    }
+
+    /// The rows of a group that a draft has read or written, unless they are too large to keep.
+    async fn seen_rows(
+        &self,
+        precedents: &Precedents,
+        group: &GeoGroup,
+        draft: &Draft,
+        deadline: Instant,
+    ) -> Result<Option<SeenRows>, AppError> {
+        let is_in_group = |row: &&Row| precedents.range_of(row).is_some_and(|(it, _)| it.name == group.name);
+        let rows = BTreeSet::from_iter(draft.reads.keys().chain(draft.writes.keys()).filter(is_in_group));
+        let (mut seen, mut bytes) = (SeenRows::default(), 0);
+        for (table, key) in rows {
+            if *table == RANGES {
+                return Ok(None);
+            }
+            // The commit fails if a row that the handler has read differs from this.
+            let value = self.read(*table, key.clone(), None, deadline).await?.value;
+            bytes += key.len() + value.as_ref().map_or(0, |value| value.bytes.len());
+            if RECORD_BYTES_MAX < bytes || value.as_ref().and_then(Value::large_size).is_some() {
+                return Ok(None);
+            }
+            seen.0.push((*table, key.clone(), value));
+        }
+        Ok(Some(seen))
+    }
+
+    /// Rejects a write to a group if the transaction's ancestors have run before and caused other
+    /// events, of which one has written to a group. Returns the marks that `group` lacks.
+    async fn check_ancestry(
+        &self,
+        state: &CatalogState,
+        transaction: Provenance,
+        group: &GeoGroup,
+        deadline: Instant,
+    ) -> Result<Vec<Provenance>, AppError> {
+        let (mut missing, mut is_marked_before) = (Vec::new(), Vec::new());
+        for mark in ancestry_marks(transaction).into_iter().flatten() {
+            let mut found = self.find_records(state, mark, deadline).await?;
+            found.retain(|it| !it.is_foreign);
+            is_marked_before.push(found.iter().any(|it| it.is_from_other_history));
+            missing.extend(found.iter().all(|it| it.record.group != group.name).then_some(mark));
+        }
+        if is_marked_before == [true, false] {
+            return Err(AppError::Invalid(format!(
+                "the cause of this event has run before a restore or a failover, and may then have emitted other \
+                 events, which have written to group {}; retry the dead letter by its ID if it is still needed",
+                group.name
+            )));
+        }
+        Ok(missing)
+    }
+
+    /// Rejects the deletion of a range if records could not make it take effect once.
+    pub(super) fn check_deletion(
+        &self,
+        state: &CatalogState,
+        table: TableId,
+        keys: &KeyRange,
+    ) -> Result<(), Stop> {
+        let ranges = state.geo.of_table(Some(table)).flat_map(|group| &group.ranges);
+        let mut shares =
+            ranges.map(|range| &range.share).filter(|it| it.table == table && it.keys.overlaps(keys));
+        match shares.next() {
+            Some(share) if !share.keys.covers(keys) => Err(failed(format!(
+                "a deleted range must be wholly inside or outside the replicated {share}"
+            ))),
+            None if self.keeps_records() && state.apps.triggers.iter().any(|it| it.table == table) => {
+                Err(failed(
+                    "in a cell with replication groups, a handler cannot delete a range of an unreplicated table \
+                 that has a trigger, because a restore would fire the trigger again; delete the rows one by one",
+                ))
+            }
+            _ => Ok(()),
+        }
     }
 
     /// Fails unless `state` allows the draft's writes. The commit itself would wait for a range to

@@ -2,18 +2,18 @@
 //!
 //! The hash of a key depends on that table, and places both the run of a call and the lane of an
 //! event. Before the table changes, or the app is removed, its ID is saved in a row that outlives
-//! the app. For as long as runs are kept, calls and events also look under the former hashes.
+//! the app. For as long as runs are kept, calls also look under the former hashes. A queue keeps
+//! its table for ever, because peers learn of a deployment at different times, and two lanes in
+//! different cohorts have no common order.
 
 use super::attempt::{Attempt, Stop};
-use super::events::StoredEvent;
-use super::runs::slice_of;
+use super::draft::Emitted;
 use super::{Apps, step_deadline};
 use crate::rules::error::AppError;
-use crate::rules::rows::{Input, RunId, RunPlace, decode, encode, later};
+use crate::rules::rows::{RunId, RunPlace, decode, encode};
 use bytes::Bytes;
-use skein_cell::ScanRequest;
-use skein_model::apps::{App, EventKey, lane_hash};
-use skein_model::system_tables::{APP_CODE, APP_EVENTS, APP_RUNS};
+use skein_model::apps::{App, QueueId, lane_hash};
+use skein_model::system_tables::{APP_CODE, APP_RUNS};
 use skein_model::{Expect, RowOp, TableId, TxClock, Value, WriteOp, locked};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
@@ -29,6 +29,8 @@ const RECHECK_AFTER: Duration = Duration::from_secs(3600);
 #[derive(Default)]
 struct FormerTables {
     tables: BTreeSet<TableId>,
+    /// The table of each queue that is older than the last change. These never expire.
+    queues: BTreeMap<QueueId, TableId>,
     /// The version of the row, if there is one.
     written: Option<TxClock>,
 }
@@ -61,8 +63,12 @@ impl Apps {
         let read = self.read(APP_CODE, row_key(app), None, step_deadline()).await?;
         let Some(value) = &read.value else { return Ok(FormerTables::default()) };
         let has_expired = read.time <= self.stopwatch().await?.0.older_than(RunPlace::KEPT + CHANGE_WITHIN);
-        let tables = if has_expired { BTreeSet::new() } else { decode(&value.bytes)? };
-        Ok(FormerTables { tables, written: Some(read.time) })
+        let (tables, queues) = decode(&value.bytes)?;
+        Ok(FormerTables {
+            tables: if has_expired { BTreeSet::new() } else { tables },
+            queues,
+            written: Some(read.time),
+        })
     }
 
     async fn former_tables(&self, app: &App) -> Result<Arc<FormerTables>, AppError> {
@@ -81,9 +87,13 @@ impl Apps {
 
     /// Saves the ID of an app's table. This must precede the catalog change that replaces it.
     pub(super) async fn save_key_table(&self, app: &App) -> Result<(), AppError> {
-        let FormerTables { mut tables, written } = self.read_former_tables(&app.name).await?;
+        let FormerTables { mut tables, queues, written } = self.read_former_tables(&app.name).await?;
         tables.insert(app.key_table());
-        let op = RowOp::new(APP_CODE, row_key(&app.name), WriteOp::Update(encode(&tables)));
+        let mut pinned = BTreeMap::from_iter(app.queues.values().map(|queue| (*queue, app.key_table())));
+        // Lower IDs are those of a removed app with this name.
+        let first = pinned.keys().next().copied().unwrap_or_default();
+        pinned.extend(queues.range(first..));
+        let op = RowOp::new(APP_CODE, row_key(&app.name), WriteOp::Update(encode(&(tables, pinned))));
         let op = RowOp { expect: vec![Expect::unchanged(written)], ..op };
         let saved = self.commit(vec![op], None, step_deadline()).await?;
         saved
@@ -97,24 +107,17 @@ impl Apps {
         Ok(hashes.into_iter().map(|hash| RunId::at(run.0, hash)).collect())
     }
 
-    /// Whether an earlier event with the same key is waiting under another of the app's tables.
-    pub(super) async fn follows_other_lane(&self, app: &App, stored: &StoredEvent) -> Result<bool, AppError> {
-        let StoredEvent { key: own, event, .. } = stored;
-        let (Input::Data(_), Some(key), None) = (&event.input, &event.key, &event.flow.version) else {
-            return Ok(false);
-        };
-        let former = self.former_tables(app).await?;
-        let Some(written) = former.written.filter(|_| !former.tables.is_empty()) else { return Ok(false) };
-        let first = EventKey::first_of(own.queue);
-        let end = EventKey { due: own.due.min(later(written, CHANGE_WITHIN)), ..first };
-        for hash in former.other_hashes(app, key, own.hash) {
-            let request = ScanRequest::keys(APP_EVENTS, first.prefix().into(), Some(end.prefix().into()));
-            let request = ScanRequest { slice: slice_of(hash), ..request };
-            if !self.scan(request, (1, 0), step_deadline()).await?.0.is_empty() {
-                return Ok(true);
-            }
+    /// Sets the lane of each event that has a key.
+    pub(super) async fn assign_lanes(&self, emits: &mut [Emitted]) -> Result<(), AppError> {
+        for Emitted { to, key, lane, .. } in emits {
+            let Some(key) = key else { continue };
+            let pinned = match to.app.version.number {
+                1 => None,
+                _ => self.former_tables(&to.app).await?.queues.get(&to.queue).copied(),
+            };
+            *lane = Some(lane_hash(pinned.unwrap_or(to.app.key_table()), key));
         }
-        Ok(false)
+        Ok(())
     }
 }
 

@@ -243,12 +243,14 @@ impl Apps {
                 if precedents.as_ref().is_some_and(|it| it.replace_handler(position.cannot_repeat)) =>
             {
                 is_recorded = true;
+                self.report_lacking_rows(owner, precedents.as_ref());
                 response = self.step_result(attempt, precedents.as_ref(), event, (None, None)).await?;
                 event.flow.steps.push(finished(name, response.clone()));
             }
             FlowQuestion::Step(step, wait) => {
                 attempt.check_storable(name.as_bytes())?;
                 let retry = RetryPolicy::new(&step.retry).map_err(failed)?;
+                attempt.draft = precedents.as_ref().map(Precedents::first_draft).unwrap_or_default();
                 position.open = Some(OpenStep {
                     id: step_id.ok_or(Stop::Again)?,
                     entry_name: name,
@@ -310,6 +312,7 @@ impl Apps {
                     .map(|to| Emitted {
                         to,
                         key: key.clone(),
+                        lane: None,
                         due: None,
                         data: data.clone(),
                         sender: Sender { is_synchronous, ..attempt.scope.sender_of(&item.name) },
@@ -318,8 +321,9 @@ impl Apps {
                     .collect();
                 if self.keeps_records() {
                     let step = (&name[..], event.steps_named(&name, position.passed));
-                    trace_events(event.transaction((&owner.app.name, &owner.name), step), &mut emits);
+                    trace_events(event.transaction((&owner.app.name, &owner.name), step), &mut emits, false);
                 }
+                self.assign_lanes(&mut emits).await?;
                 self.0.stats.emitted(&owner.app, &owner.name, &emits);
                 let calls_workflow = emits.iter().any(|it| it.to.is_workflow());
                 let (run, begin) = self.begin_run(&owner.app, (event.first.hash, event.depth), emits, true);

@@ -245,6 +245,16 @@ function write(op, table, key, value, options) {
   native.add(WRITE, `{"op":"${op}",${row(table, key)},${content}${expiry}}`)
 }
 
+/** The fields of a request for a key range. A missing prefix would select other tenants' rows. */
+function range(table, options) {
+  const { prefix, from, to, limit, phantoms } = options
+  let members = `"table":${quoted("a table", table)}`
+  if ("prefix" in options) members += `,"prefix":${quoted("a prefix", prefix)}`
+  if (from != null) members += `,"from":${quoted("the start of a range", from)}`
+  if (to != null) members += `,"to":${quoted("the end of a range", to)}`
+  return members + optionalCount("limit", limit) + optional("phantoms", phantoms)
+}
+
 /** Scrambles 32 bits. */
 function mix(bits) {
   bits = Math.imul(bits ^ (bits >>> 16), 0x85ebca6b)
@@ -290,14 +300,28 @@ class Db {
     native.add(WRITE, `{"op":"delete",${row(table, key)}}`)
   }
 
+  /** Takes the bounds and the limit either as arguments, or among the options. */
   scan(table, from, to, limit, options) {
     check(this)
-    checkOptions(options, "phantoms")
-    let members = `"table":${quoted("a table", table)}`
-    if (from != null) members += `,"from":${quoted("the start of a scan", from)}`
-    if (to != null) members += `,"to":${quoted("the end of a scan", to)}`
-    members += optionalCount("limit", limit) + optional("phantoms", options?.phantoms)
-    return unpackRows(ask(`"scan":{${members}}`))
+    const hasOnlyOptions = arguments.length === 2 && isPlainObject(from) && !(from instanceof exact.ExactNumber)
+    if (hasOnlyOptions) checkOptions(from, "prefix", "from", "to", "limit", "phantoms")
+    else checkOptions(options, "phantoms")
+    return unpackRows(ask(`"scan":{${range(table, hasOnlyOptions ? from : { ...options, from, to, limit })}}`))
+  }
+
+  count(table, options) {
+    check(this)
+    checkOptions(options, "prefix", "from", "to", "phantoms")
+    return ask(`"count":{${range(table, options ?? {})}}`).count
+  }
+
+  deleteRange(table, options) {
+    check(this)
+    checkOptions(options, "prefix", "from", "to")
+    // Ignoring a bound that is undefined by mistake would delete too much.
+    for (const [name, bound] of Object.entries(options ?? {})) quoted(`"${name}"`, bound)
+    ahead.row = undefined
+    ask(`"deleteRange":{${range(table, options ?? {})}}`)
   }
 
   /** A missing value is an error, because ignoring it would return rows that do not match. */

@@ -187,8 +187,9 @@ Object.defineProperty(Promise.prototype, "constructor", {
 
 define(Promise.prototype, "then", function (onValue, onError) {
   if (!isTracking) return then.call(this, onValue, onError)
-  const scoped = (/** @type {unknown} */ callback) => typeof callback === "function"
-    ? (/** @type {unknown} */ value) => within(node, () => callback(value))
+  /** @type {(callback: unknown) => ((value: unknown) => unknown) | undefined} */
+  const scoped = callback => typeof callback === "function"
+    ? value => within(node, () => callback(value))
     : undefined
   const derived = unobserved(() => then.call(this, scoped(onValue), scoped(onError)))
   const stack = callStack(), caller = innermost(stack)

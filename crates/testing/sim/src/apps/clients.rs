@@ -1,6 +1,6 @@
 //! Clients that call handlers, send events, and write to the table that has triggers.
 
-use super::{APP, Asked, Json, Ledger, NOTES, PAIR, STOCKS, Site, pause, soon, value_of};
+use super::{APP, Asked, Json, Ledger, NOTES, PAIR, ROOMS, STOCKS, Site, note_key, pause, soon, value_of};
 use crate::machine::EPOCH_MICROS;
 use crate::rng::Rng;
 use crate::shared::Phase;
@@ -21,10 +21,6 @@ impl Drop for RequestUnderWay<'_> {
     fn drop(&mut self) {
         self.0.borrow_mut().under_way -= 1;
     }
-}
-
-fn note_key(rng: &mut Rng) -> String {
-    format!("note-{}", rng.below(24))
 }
 
 impl Site {
@@ -55,7 +51,7 @@ impl Site {
         });
         let queued = CallMode::Queued { due, has_record: rng.one_in(2) };
         let (either, lane) = (rng.below(2) as usize, format!("lane-{}", rng.below(32)));
-        let (name, key, mode, data) = match rng.below(21) {
+        let (name, key, mode, data) = match rng.below(25) {
             0..5 => {
                 let article = STOCKS[either].0;
                 (
@@ -77,9 +73,11 @@ impl Site {
                 json!({ "n": rng.between(1, 4) }),
             ),
             20 => ("timer", lane, CallMode::Now, json!({ "millis": rng.between(1, 3000) })),
+            21..24 => ("book", lane, CallMode::Now, json!({ "room": rng.below(ROOMS) })),
+            24 => ("clear", lane, CallMode::Now, json!({ "prefix": note_key(rng.below(NOTES))[..2] })),
             17 => ("flow", lane, CallMode::Now, json!({})),
             _ => {
-                let key = note_key(rng);
+                let key = note_key(rng.below(NOTES));
                 ("note", key.clone(), CallMode::Now, json!({ "key": key, "note": self.draw_note(rng) }))
             }
         };
@@ -175,11 +173,11 @@ impl Site {
 
     /// Writes up to three rows in one transaction, which may span several cohorts.
     async fn write_notes(&self, rng: &mut Rng) {
-        let keys: BTreeSet<String> = (0..rng.between(1, 3)).map(|_| note_key(rng)).collect();
+        let keys: BTreeSet<String> = (0..rng.between(1, 3)).map(|_| note_key(rng.below(NOTES))).collect();
         let op = |key: String| {
             let op =
                 if rng.one_in(6) { WriteOp::Delete } else { WriteOp::Update(value_of(&self.draw_note(rng))) };
-            RowOp::new(NOTES, key.into(), op)
+            RowOp::new(self.notes(), key.into(), op)
         };
         let ops: Vec<RowOp> = keys.iter().cloned().map(op).collect();
         let id = self.cell.draw_tx_id(&ops);

@@ -18,7 +18,7 @@ pub(super) fn manifest(has_triggers: bool, has_schedule: bool, table: Option<&st
         "table": table,
         "on": {
             "order": [], "raise": [], "look": [], "count": [], "note": [], "poison": [],
-            "fan": [], "leaf": [], "twig": [], "flow": [], "timer": [], "ring": [],
+            "fan": [], "leaf": [], "twig": [], "flow": [], "timer": [], "ring": [], "book": [], "clear": [],
             "hear": only_if(has_triggers, "table notes"),
             "hear-lists": only_if(has_triggers, "table notes batch 5"),
             "tick": only_if(has_schedule, "every 1s"),
@@ -143,6 +143,24 @@ impl Conversation<'_> {
                 self.put("state", text(&data["row"]), result.clone());
             }
             "note" => self.put("notes", text(&data["key"]), data["note"].clone()),
+            "book" => {
+                let prefix = format!("room-{}/", data["room"]);
+                let range = json!({ "table": "state", "prefix": prefix });
+                result = match self.rng.one_in(2) {
+                    true => self.ask(json!({ "count": range })).await?["count"].take(),
+                    false => {
+                        self.ask(json!({ "scan": range })).await?["rows"].as_array().map(Vec::len).into()
+                    }
+                };
+                self.put("state", &format!("{prefix}{id}"), Json::Null);
+            }
+            "clear" => {
+                let range = json!({ "table": "notes", "prefix": data["prefix"] });
+                let response = self.ask(json!({ "deleteRange": range })).await?;
+                if !response["error"].is_null() {
+                    self.site.shared.break_with(format!("a handler cannot delete {range}: {response}"));
+                }
+            }
             "fan" => emit.extend((0..number(&data["n"])).map(|n| self.event("leaf", format!("{id}/{n}")))),
             "leaf" => emit.push(self.event("twig", format!("{id}/twig"))),
             "timer" => {

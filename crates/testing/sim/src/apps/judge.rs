@@ -2,7 +2,7 @@
 //! wrote.
 
 use super::timers::check_timers;
-use super::{Asked, Json, Ledger, PAIR, STOCKS, number, parsed, text};
+use super::{Asked, Json, Ledger, PAIR, ROOMS, STOCKS, number, parsed, text};
 use crate::plan::Plan;
 use crate::tally::Tally;
 use serde_json::json;
@@ -82,10 +82,8 @@ impl Evidence {
         }
         check_workflows(ledger, &effects)?;
         check_timers(ledger, &effects, plan, tally)?;
-        // Around such a deployment, the order depends on the clocks of different cohorts.
-        if !ledger.has_changed_table {
-            check_event_order(ledger, &effects, tally)?;
-        }
+        check_event_order(ledger, &effects, tally)?;
+        check_bookings(ledger, &effects, tally)?;
         self.check_stocks(ledger, &effects)?;
         self.check_pair(ledger, &effects)?;
         self.check_triggers(tally)?;
@@ -258,6 +256,23 @@ fn check_event_order(ledger: &Ledger, effects: &Effects, tally: &mut Tally) -> R
             tally.add("pairs of events in order", 1);
             require!(first_time < time, "an event has overtaken another one: {second:?} and {first:?}");
         }
+    }
+    Ok(())
+}
+
+/// Checks that each booking of a room has seen all earlier ones, so that none was a phantom.
+fn check_bookings(ledger: &Ledger, effects: &Effects, tally: &mut Tally) -> Result<(), String> {
+    for room in 0..ROOMS {
+        let bookings = ledger.asked.iter().map(Asked::data).filter(|data| data["room"] == room);
+        let mut seen = Vec::from_iter(
+            bookings.filter_map(|data| Some(effects.get(text(&data["id"]))?.value["result"].as_u64())),
+        );
+        seen.sort();
+        tally.add("bookings", seen.len() as u64);
+        require!(
+            (0..).zip(&seen).all(|(n, it)| *it == Some(n)),
+            "the bookings of room {room} have seen {seen:?}"
+        );
     }
     Ok(())
 }

@@ -4,14 +4,14 @@
 
 use super::handlers::manifest;
 use super::judge::{Evidence, Version, by_name};
-use super::{APP, EFFECTS, NOTES, STATE, Site, parsed, pause, soon};
+use super::{APP, EFFECTS, NOTES, STATE, Site, note_key, parsed, pause, soon};
 use crate::shared::Phase;
 use serde_json::json;
 use skein_apps::{AppError, CallMode, Called, Upload};
 use skein_cell::{RequestError, ScanRequest, ScanRow};
 use skein_model::apps::EventKey;
 use skein_model::system_tables::APP_EVENTS;
-use skein_model::{Pick, TableId};
+use skein_model::{Pick, RowOp, TableId, WriteOp};
 use std::fmt::Display;
 
 /// If the same events are still queued after this many polls, a deployment ends their retry delays.
@@ -24,9 +24,12 @@ impl Site {
     pub(super) async fn operate(self) {
         let mut rng = self.shared.rng.fork("operator", 0);
         if !self.ledger.borrow().has_app {
-            let tables = [("state", STATE), ("effects", EFFECTS), ("notes", NOTES)];
-            let schema =
-                tables.map(|(name, id)| format!("table {name} {{ id: {}; retain: 3000d; }};", id.0)).concat();
+            let tables = [("state", STATE), ("effects", EFFECTS), ("notes", self.notes())];
+            let declaration = |(name, id): (&str, TableId)| {
+                let partition = if id.separator().is_some() { r#"partition: "/";"# } else { "" };
+                format!("table {name} {{ id: {}; {partition} retain: 3000d; }};", id.0)
+            };
+            let schema = tables.map(declaration).concat();
             self.insist("the schema", async || self.cell.admin().put_schema(&schema, None, soon()).await)
                 .await;
             self.upload(false, true, TABLE, 0).await;
@@ -43,9 +46,8 @@ impl Site {
         }
         while self.shared.phase.get() == Phase::Chaos || self.shared.phase.get() == Phase::Beginning {
             pause(100).await;
-            // Move the runs and the lanes of all keys, while clients retry their calls.
+            // Move the runs of all keys, while clients retry their calls.
             if self.shared.plan.seed % 4 == 3 && rng.one_in(10) {
-                self.ledger.borrow_mut().has_changed_table = true;
                 self.upload(true, true, [None, TABLE, Some("notes")][rng.below(3) as usize], 0).await;
                 self.shared.count("deployments that may change the table");
             }
@@ -57,6 +59,13 @@ impl Site {
         while 0 < self.ledger.borrow().under_way {
             self.wait_for("the requests in progress".into()).await;
         }
+        // A write to a row waits for the events of the range deletions that cover it.
+        let delete = |number| RowOp::new(self.notes(), note_key(number).into(), WriteOp::Delete);
+        let clear = async || match self.cell.write_ops((0..NOTES).map(delete).collect(), soon()).await {
+            Ok(outcome) => outcome.committed().ok_or_else(|| "aborted".to_owned()),
+            Err(error) => Err(error.to_string()),
+        };
+        self.insist("the deletion of all notes", clear).await;
         self.drain().await;
         let evidence = self.insist("the rows and the replies", async || self.gather().await).await;
         match evidence.judge(&self.ledger.borrow(), &self.shared.plan, &mut self.shared.tally.borrow_mut()) {
@@ -155,7 +164,7 @@ impl Site {
         let mut evidence = Evidence {
             state: self.versions(STATE).await?,
             effects: self.versions(EFFECTS).await?,
-            notes: self.versions(NOTES).await?,
+            notes: self.versions(self.notes()).await?,
             dead: self.apps.dead(&*self.apps.app(APP, soon()).await?).await?,
             runs: Default::default(),
         };

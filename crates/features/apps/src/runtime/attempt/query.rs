@@ -1,5 +1,6 @@
 //! Index queries within a handler's transaction, merged with its buffered writes.
 
+use super::ranges::through;
 use super::{Attempt, Found, Stop, failed, rows_wanted, too_large};
 use crate::rules::error::AppError;
 use crate::rules::protocol::QueryRequest;
@@ -9,7 +10,7 @@ use skein_cell::IndexQuery;
 use skein_model::access::{Action, TableRef};
 use skein_model::index::{Index, IndexKey};
 use skein_model::limits::{BATCH_OPS_MAX, VALUE_BYTES_MAX};
-use skein_model::{KeyRange, Order, TableId, TxClock, row_hash};
+use skein_model::{KeyRange, Order, RangeAction, RangeOp, TableId, TxClock, row_hash};
 use skein_values::Values;
 use std::collections::BTreeMap;
 
@@ -50,49 +51,70 @@ impl Attempt<'_> {
 
         let (mut entries, time) = self.stored_entries(&query, &request).await?;
         self.add_own_entries(&query, &mut entries)?;
-        let mut rows: Vec<Found> = entries.into_values().collect();
+        let mut entries = Vec::from_iter(entries);
         if request.reverse {
-            rows.reverse();
+            entries.reverse();
         }
-        rows.truncate(rows_wanted(request.limit));
-        if BATCH_OPS_MAX < rows.len() {
-            return Err(too_large("rows in the result of a query", BATCH_OPS_MAX));
-        }
+        let wanted = rows_wanted(request.limit);
+        entries.truncate(wanted);
+        let read = match entries.last().filter(|_| entries.len() == wanted) {
+            Some((last, _)) if request.reverse => KeyRange { start: last.clone(), ..query.keys },
+            Some((last, _)) => through(query.keys, last),
+            None => query.keys,
+        };
+        let rows = Vec::from_iter(entries.into_iter().map(|(_, row)| row));
 
         // As long as the row that holds a unique value is unchanged, no other row can get that
-        // value. Such a query is as safe as a read of the row.
+        // value. Such a query is as safe as a read of the row, and involves only one cohort.
         let unique_value = is.filter(|_| query.index.is_unique);
         let is_point_read = unique_value.is_some() && rows.iter().any(|row| row.time.is_some());
-        if !is_point_read {
+        let (phantoms, mut is_held) = (request.phantoms.as_deref(), false);
+        if !is_point_read && wanted != 0 {
             self.draft.scans += 1;
-            match unique_value {
-                _ if request.phantoms.as_deref() == Some("allowed") => {}
-                Some(value) => {
-                    self.draft
-                        .absent_values
-                        .entry((table, query.index))
-                        .or_default()
-                        .entry(value)
-                        .or_insert(time);
-                }
-                None => self.draft.has_strict_scan = true,
+            if let Some(value) = unique_value.filter(|_| phantoms != Some("allowed")) {
+                self.draft
+                    .absent_values
+                    .entry((table, query.index))
+                    .or_default()
+                    .entry(value)
+                    .or_insert(time);
+            } else {
+                is_held = self.hold_entries((table, &query.index), read, time, phantoms);
             }
         }
         self.count_scanned(rows.iter().map(size).sum())?;
         let known = self.draft.reads.len();
-        let response = self.return_rows(table, &rows, request.limit)?;
+        let response = self.return_rows(table, &rows, request.limit, is_held)?;
         self.draft.scanned += if is_point_read { 0 } else { self.draft.reads.len() - known };
         Ok(response)
     }
 
-    /// Returns whether the transaction writes every value that it did not find in a unique index.
+    /// Holds the entries that a query has read at this timestamp, if it [must](Attempt::must_hold).
+    fn hold_entries(
+        &mut self,
+        (table, index): (TableId, &Index),
+        entries: KeyRange,
+        time: TxClock,
+        phantoms: Option<&str>,
+    ) -> bool {
+        let is_held = self.must_hold(phantoms);
+        if is_held {
+            let action = RangeAction::HoldIndex { index: index.rows, entries };
+            self.draft.hold(&RangeOp::new(table, KeyRange::ALL, action), time);
+        }
+        is_held
+    }
+
+    /// Holds the values that the transaction did not find in a unique index, unless it writes them.
     /// The index then rejects the commit if another row has gained the value. It does not notice
     /// this for rows that the transaction overwrites, so those rows join the read set.
-    pub(super) async fn claim_absent_values(&mut self) -> Result<bool, Stop> {
+    pub(super) async fn claim_absent_values(&mut self) -> Result<(), Stop> {
         for ((table, index), absent) in std::mem::take(&mut self.draft.absent_values) {
             let mut unclaimed = absent.clone();
-            let writes = Vec::from_iter(self.draft.writes_to(table).map(|(key, value)| (key.clone(), value)));
-            for (key, value) in writes {
+            // Neither does the index notice a row in a range that the transaction deletes.
+            let may_claim = self.draft.deleted_ranges().all(|range| range.table != table);
+            let writes = self.draft.writes_to(table).filter(|_| may_claim);
+            for (key, value) in Vec::from_iter(writes.map(|(key, value)| (key.clone(), value))) {
                 index.index_keys(value.as_ref()).iter().flatten().for_each(|it| _ = unclaimed.remove(it));
                 let read =
                     self.apps.read(table, key.clone(), self.scope.snapshot, self.scope.deadline).await?;
@@ -103,11 +125,11 @@ impl Attempt<'_> {
                 }
                 self.saw(&(table, key), (read.time, read.value.is_some()))?;
             }
-            if !unclaimed.is_empty() {
-                return Ok(false);
+            for (value, time) in unclaimed {
+                self.hold_entries((table, &index), value.keys(), time, None);
             }
         }
-        Ok(true)
+        Ok(())
     }
 
     async fn index(&mut self, table: TableId, request: &QueryRequest) -> Result<Index, Stop> {
@@ -142,7 +164,7 @@ impl Attempt<'_> {
             }
             for (entry, row) in page {
                 let row = Found::from(row);
-                if self.draft.writes.contains_key(&(query.table, row.key.clone())) {
+                if self.draft.written(&(query.table, row.key.clone())).is_some() {
                     self.draft.read_bytes += size(&row);
                 } else {
                     bytes += size(&row);

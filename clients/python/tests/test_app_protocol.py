@@ -258,7 +258,7 @@ def test_branches_ask_in_the_same_order_when_steps_are_skipped():
     async def both(_, flow):
         async def branch(names):
             for name in names:
-                await flow.step(name, lambda: asyncio.sleep(0.01))
+                await flow.step(name, lambda: asyncio.sleep(0))
 
         await asyncio.gather(branch("ac"), branch("bd"))
 

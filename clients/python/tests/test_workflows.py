@@ -66,6 +66,55 @@ async def in_order(_, flow):
 
 
 @app.handler
+async def together(_, flow):
+    """The first two functions end only after a timer, a call and other steps have ended."""
+    others_ended = asyncio.Event()
+
+    async def waiting():
+        ran.append("began")
+        await others_ended.wait()
+        return "met"
+
+    async def others():
+        await flow.sleep("30ms")
+        await flow.call("flows@ready")
+        await flow.transaction(lambda db: db.put("rows", "together", 1))
+        await flow.step("signal", others_ended.set)
+
+    met = await asyncio.gather(flow.step("wait", waiting), flow.step("wait", waiting), others())
+    await flow.sleep("1ms")
+    return met
+
+
+@app.handler
+async def fastest(_, flow):
+    tasks = [asyncio.create_task(work(flow, *it)) for it in (("slow", 3600), ("fast", 0.01))]
+    done, [loser] = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+    loser.cancel()
+    await flow.sleep("1ms")
+    return [it.result() for it in done]
+
+
+@app.handler
+async def one_fails(_, flow):
+    async def slow():
+        ran.append("began")
+        await asyncio.sleep(0.05)
+
+    failing = flow.step("fail", unavailable, attempts=2, delay="1ms")
+    results = await asyncio.gather(flow.step("slow", slow), failing, return_exceptions=True)
+    return [type(it).__name__ for it in results]
+
+
+@app.handler
+def tenants(_, db):
+    for key in ("a/1", "a/2", "b/1"):
+        db.put("rows", key, 1)
+    db.delete_range("rows", prefix="a/", end="a/2")
+    return [db.count("rows", "a/", "b0"), [it.key for it in db.scan("rows", prefix="a/")]]
+
+
+@app.handler
 async def deadlines(_, flow):
     results = [await asyncio.wait_for(work(flow, "quick"), 3600)]
     for operation in (
@@ -173,6 +222,22 @@ def test_sleeps_overlap_each_other_and_steps(run):
     assert run("overlap") == ["a", "b", "c"]
     assert sorted(ran) == ["a", "b", "c"] and ran.index("b") < ran.index("a")
     assert run("in_order") == ["100", "200", "300"]
+
+
+def test_the_functions_of_steps_run_together_and_once(run):
+    assert run("together") == ["met", "met", None] and ran == ["began", "began"]
+
+
+def test_the_fastest_step_wins(run):
+    assert run("fastest") == ran == ["fast"]
+
+
+def test_a_failure_does_not_restart_the_other_steps(run):
+    assert run("one_fails") == ["NoneType", "StepFailed"] and ran == ["began"]
+
+
+def test_a_handler_deletes_and_counts_ranges(run):
+    assert run("tenants") == [2, ["a/2"]]
 
 
 def test_timeouts_end_sleeps_retries_steps_and_calls(run):

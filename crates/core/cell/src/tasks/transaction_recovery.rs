@@ -383,6 +383,7 @@ fn found(state: &TxState) -> AnchorRecord {
             AnchorRecord::Nothing
         }
         TxState::Prepared { .. }
+        | TxState::PreparedUntil { .. }
         | TxState::Refused(_)
         | TxState::Staged { .. }
         | TxState::Nothing { .. }

@@ -38,7 +38,8 @@ const COPY_PARTS: usize = 1024;
 /// The number of index rows and events that a transaction may add without a reservation.
 const ADDED_ROWS_FREE: usize = 16;
 /// How far ahead a hold searches for rows that expire. If the transaction's timestamp turns out to
-/// be later, the lookup is repeated with twice the margin.
+/// be later, the lookup or the attempt is repeated with twice the margin. A multi-cohort transaction
+/// starts with a wider margin, because its timestamp is chosen later.
 const EXPIRY_MARGIN_MICROS: u64 = 50_000;
 /// The smallest request memory for which a pool is sized, in bytes.
 const REQUEST_BYTES_MIN: usize = 64 << 20;
@@ -526,7 +527,8 @@ impl<'a> LookUp<'a> {
             check_fence(op, &state)?;
         }
         let Some(since) = condition_of(op, tx.condition) else { return Ok(()) };
-        let until = TxClock(self.cohort.now().max(since).0 + (EXPIRY_MARGIN_MICROS << self.repeats.min(8)));
+        let doublings = self.repeats.min(8) + self.request.attempt.map_or(0, |attempt| attempt.min(30) + 1);
+        let until = TxClock(self.cohort.now().max(since).0.saturating_add(EXPIRY_MARGIN_MICROS << doublings));
         let held = rows.check_hold(&range, since, until, &mut self.budget).map_err(|error| match error {
             HoldError::OverBudget(_) => LookUpError::OverBudget,
             HoldError::Rows(error) => self.cohort.rows_error(error).into(),

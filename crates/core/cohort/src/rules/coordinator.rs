@@ -225,7 +225,7 @@ impl<E: Clone + PartialEq> Coordinator<E> {
                 if self.replies.iter().any(Option::is_none) { NextStep::Wait } else { self.conclude() }
             }
             Phase::Staging => match reply {
-                SiteReply::TxState(TxState::Prepared { .. }) => self.release(),
+                SiteReply::TxState(state) if state.commit_times().is_some() => self.release(),
                 SiteReply::TxState(TxState::GivenUp(attempt)) => self.go_on(attempt),
                 SiteReply::TxState(TxState::Busy) => NextStep::Follow,
                 SiteReply::Failed(error) => self.end(End::Unknown(error)),
@@ -314,8 +314,7 @@ impl<E: Clone + PartialEq> Coordinator<E> {
             return NextStep::Follow;
         }
         if self.replies.contains(&Some(SiteReply::Moved)) {
-            let anchor = self.replies.get(self.anchor);
-            let staged = matches!(anchor, Some(Some(SiteReply::TxState(TxState::Prepared { .. }))));
+            let staged = self.replies.get(self.anchor).is_some_and(is_prepared);
             return NextStep::Replan { staged: staged || !matches!(self.phase, Phase::Parallel) };
         }
         let failed = self.replies.iter().flatten().find_map(|reply| match reply {
@@ -340,12 +339,10 @@ impl<E: Clone + PartialEq> Coordinator<E> {
             self.contended.extend(locked.filter(|_| self.is_wide()));
             return self.go_on(given_up);
         }
-        let time = states().filter_map(|state| match state {
-            TxState::Prepared { time, .. } => Some(*time),
-            _ => None,
-        });
-        let time = time.max().unwrap_or(TxClock::ZERO);
-        self.end(End::Committed { attempt: self.attempt, time })
+        match commit_time(states().filter_map(TxState::commit_times)) {
+            Some(time) => self.end(End::Committed { attempt: self.attempt, time }),
+            None => self.go_on(given_up),
+        }
     }
 
     /// Stages the attempt after `given_up`.
@@ -407,7 +404,14 @@ impl<E: Clone + PartialEq> Coordinator<E> {
 }
 
 fn is_prepared<E>(reply: &Option<SiteReply<E>>) -> bool {
-    matches!(reply, Some(SiteReply::TxState(TxState::Prepared { .. })))
+    matches!(reply, Some(SiteReply::TxState(state)) if state.commit_times().is_some())
+}
+
+/// The earliest timestamp at which all participants can commit, if there is one.
+fn commit_time(times: impl IntoIterator<Item = Range<TxClock>>) -> Option<TxClock> {
+    let common = |all: Range<TxClock>, one: Range<TxClock>| all.start.max(one.start)..all.end.min(one.end);
+    let times = times.into_iter().fold(TxClock::ZERO..TxClock::MAX, common);
+    (!times.is_empty()).then_some(times.start)
 }
 
 /// Merges rejections from several cohorts. Collisions take precedence, followed by the earliest
@@ -430,7 +434,9 @@ fn merged<'a>(states: impl Iterator<Item = &'a TxState> + Clone) -> Option<Refus
     }
     let op = first.op();
     let latest = states.filter_map(|state| match state {
-        TxState::Refused(Refusal::Stale { latest, .. }) | TxState::Prepared { latest, .. } => Some(*latest),
+        TxState::Refused(Refusal::Stale { latest, .. })
+        | TxState::Prepared { latest, .. }
+        | TxState::PreparedUntil { latest, .. } => Some(*latest),
         _ => None,
     });
     Some(Refusal::Stale { op, latest: latest.max().unwrap_or_default() })
@@ -463,13 +469,10 @@ pub fn conclude(answers: &[Option<TxState>]) -> Conclusion {
     if answers.iter().flatten().any(refuses) {
         return Conclusion::GivenUp;
     }
-    let times = answers.iter().map(|response| match response {
-        Some(TxState::Prepared { time, .. }) => Some(*time),
-        _ => None,
-    });
+    let times = answers.iter().map(|response| response.as_ref()?.commit_times());
     match times.collect::<Option<Vec<_>>>() {
         Some(times) if !times.is_empty() => {
-            Conclusion::Committed(times.into_iter().max().unwrap_or_default())
+            commit_time(times).map_or(Conclusion::GivenUp, Conclusion::Committed)
         }
         _ => Conclusion::Open,
     }
@@ -485,7 +488,11 @@ pub fn conclude(answers: &[Option<TxState>]) -> Conclusion {
 pub fn knows_outcome(state: &TxState) -> bool {
     match state {
         TxState::Decided(_) | TxState::GivenUp(_) | TxState::Nothing { .. } => true,
-        TxState::Prepared { .. } | TxState::Refused(_) | TxState::Staged { .. } | TxState::Busy => false,
+        TxState::Prepared { .. }
+        | TxState::PreparedUntil { .. }
+        | TxState::Refused(_)
+        | TxState::Staged { .. }
+        | TxState::Busy => false,
     }
 }
 

@@ -11,7 +11,7 @@ use crate::rules::two_phase::{TxAttempt, TxKnowledge};
 use bytes::Bytes;
 use hashbrown::HashMap;
 use skein_model::planted::{self, Bug};
-use skein_model::system_tables::{ORIGINS, OUTCOMES};
+use skein_model::system_tables::{ORIGINS, OUTCOMES, STAGED_WRITES};
 use skein_model::{Marker, RangeAction, RangeOp, TableId, TxClock, TxId, TxOutcome, VersionInfo};
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -69,6 +69,7 @@ impl PreparedTx {
                 number: held.attempt,
                 staged: held.staged,
                 prepared: held.prepared,
+                deadline: held.deadline,
                 division: held.division,
             },
             committed: held.committed,
@@ -94,7 +95,7 @@ impl PreparedTx {
 
     /// The record that remains at the anchor after the commit.
     pub fn as_committed(&self, time: TxClock) -> PreparedTx {
-        let attempt = TxAttempt { prepared: None, ..self.attempt.clone() };
+        let attempt = TxAttempt { prepared: None, deadline: None, ..self.attempt.clone() };
         PreparedTx { attempt, committed: Some(time), rows: Vec::new(), bytes: 64, ..self.clone() }
     }
 
@@ -113,6 +114,14 @@ impl PreparedTx {
 struct RowLocks {
     writer: Option<TxId>,
     holders: Vec<TxId>,
+}
+
+/// Whether a row is in an operation's range, or is one of the staged writes that it applies.
+pub(crate) fn needs_row(range: &RangeOp, table: TableId, key: &[u8]) -> bool {
+    match range.action {
+        RangeAction::Apply { staging, .. } if table == STAGED_WRITES => staging.keys().contains(key),
+        _ => range.contains(table, key),
+    }
 }
 
 /// Frees most of the capacity that a large transaction has left behind in a map.
@@ -225,10 +234,13 @@ impl LockTable {
             !matches!(wanted.action, RangeAction::Finish(_))
                 && (locks_table(wanted.table)
                     || ranges.any(|range| range.overlaps(&wanted))
-                    || self.rows.iter().any(|(row, locked)| wanted.contains(row.0, &row.1) && blocks(locked)))
+                    || self
+                        .rows
+                        .iter()
+                        .any(|(row, locked)| needs_row(&wanted, row.0, &row.1) && blocks(locked)))
         } else {
             locks_table(row.0)
-                || ranges.any(|range| range.contains(row.0, &row.1))
+                || ranges.any(|range| needs_row(range, row.0, &row.1))
                 || self.rows.get(row).is_some_and(blocks)
         }
     }
@@ -393,7 +405,13 @@ mod tests {
         Arc::new(PreparedTx {
             id: TxId::from_be_bytes(&[id]),
             fingerprint: 0,
-            attempt: TxAttempt { number: 1, staged: None, prepared: Some(TxClock(time)), division: 0 },
+            attempt: TxAttempt {
+                number: 1,
+                staged: None,
+                prepared: Some(TxClock(time)),
+                deadline: None,
+                division: 0,
+            },
             committed: None,
             participants: Vec::new(),
             rows: rows.iter().map(|(key, lock)| (row(key), *lock)).collect(),
@@ -448,6 +466,22 @@ mod tests {
             applied.hinders_scan(T, b"a", Some(b"d1"), TxClock(5))
                 && !applied.hinders_scan(T, b"a", Some(b"d"), TxClock(5))
         );
+    }
+
+    #[test]
+    fn staged_writes_are_applied_only_after_their_cohort_has_committed_them() {
+        use skein_model::ranges::{StagedWrite, StagingId};
+        let staged =
+            StagedWrite { key: "a".into(), value: None, ttl: None, origin: None }.stage(StagingId(1), T);
+        let mut locks = LockTable::default();
+        let rows = vec![((staged.table, staged.key), WRITE)];
+        locks.insert(Arc::new(PreparedTx { rows, ..(*intent(1, 5, &[])).clone() }));
+        let must_wait = |staging| {
+            let apply = RangeAction::Apply { staging: StagingId(staging), fires_triggers: true };
+            let op = RangeOp::new(T, skein_model::KeyRange::ALL, apply).row_op();
+            locks.blocks(&(op.table, op.key), true, &TxId::from_be_bytes(&[2]))
+        };
+        assert_eq!([1, 2].map(must_wait), [true, false]);
     }
 
     #[test]

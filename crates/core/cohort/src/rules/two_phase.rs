@@ -35,6 +35,10 @@
 //! Geo-Distributed SQL Database", SIGMOD 2020). It differs in its use of owners, attempts without
 //! client timestamps, and participant records.
 //!
+//! **No lock keeps a value from expiring.** A participant that has seen a value with a TTL therefore
+//! gives the attempt a *deadline*. If the latest timestamp is not before the earliest deadline, the
+//! attempt cannot commit, and counts as rejected. The next attempt checks the rows again.
+//!
 //! **Each coordinator's plan assumes a particular row-to-cohort assignment**, called a *division*.
 //! Resharding creates a new division. Two coordinators of the same transaction may use different
 //! divisions but the same attempt numbers. Each attempt therefore carries its division number, and
@@ -53,6 +57,7 @@
 use serde::{Deserialize, Serialize};
 use skein_model::planted::{self, Bug};
 use skein_model::{Refusal, Transaction, TxClock, TxId, TxOutcome};
+use std::ops::Range;
 
 /// An undecided attempt in this cohort.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
@@ -63,6 +68,8 @@ pub struct TxAttempt {
     pub staged: Option<u64>,
     /// The timestamp that this cohort assigned, if it has prepared its rows.
     pub prepared: Option<TxClock>,
+    /// The timestamp before which the attempt must commit, if there is one.
+    pub deadline: Option<TxClock>,
     /// The row-to-cohort assignment that the attempt was planned for.
     pub division: u64,
 }
@@ -252,16 +259,44 @@ pub enum TxState {
     },
     /// Another coordinator is running the transaction.
     Busy,
+    /// Like [`TxState::Prepared`], for an attempt with a deadline. Requires cell version 0.10.
+    PreparedUntil {
+        /// The assigned timestamp.
+        time: TxClock,
+        /// As in [`TxState::Prepared`].
+        latest: TxClock,
+        /// The attempt must commit before this timestamp.
+        deadline: TxClock,
+    },
 }
 
 impl TxState {
+    /// The state of a prepared attempt.
+    pub fn prepared(time: TxClock, latest: TxClock, deadline: Option<TxClock>) -> TxState {
+        match deadline {
+            None => TxState::Prepared { time, latest },
+            Some(deadline) => TxState::PreparedUntil { time, latest, deadline },
+        }
+    }
+
+    /// The timestamps at which this cohort can commit the attempt, if it has prepared it.
+    pub fn commit_times(&self) -> Option<Range<TxClock>> {
+        match *self {
+            TxState::Prepared { time, .. } => Some(time..TxClock::MAX),
+            TxState::PreparedUntil { time, deadline, .. } => Some(time..deadline),
+            _ => None,
+        }
+    }
+
     /// Whether the sender of a request may act on this response even if it comes from a deposed
     /// leader. The other responses describe the current state, which only the leader knows.
     pub fn is_permanent(&self) -> bool {
         match self {
-            TxState::Decided(_) | TxState::GivenUp(_) | TxState::Prepared { .. } | TxState::Staged { .. } => {
-                true
-            }
+            TxState::Decided(_)
+            | TxState::GivenUp(_)
+            | TxState::Prepared { .. }
+            | TxState::PreparedUntil { .. }
+            | TxState::Staged { .. } => true,
             TxState::Refused(_) | TxState::Nothing { .. } | TxState::Busy => false,
         }
     }
@@ -335,10 +370,10 @@ pub fn rule(known: &TxKnowledge, question: &TxRequest, fingerprint: Option<u64>)
             _ => TxDecision::Answer(TxState::Nothing { given_up }),
         },
         TxRequest::Prepared { attempt, prevent, division } => match present {
-            Some(TxAttempt { number, prepared: Some(time), division: by, .. })
+            Some(present @ TxAttempt { number, prepared: Some(_), division: by, .. })
                 if *number == attempt && *by == division =>
             {
-                TxDecision::Answer(prepared_at(*time))
+                TxDecision::Answer(state_of(present))
             }
             Some(TxAttempt { number, .. }) if attempt < *number => {
                 TxDecision::Answer(TxState::GivenUp(number - 1))
@@ -422,10 +457,10 @@ fn begin(
         // Rows are prepared here without a staged record, so another coordinator made this attempt.
         (None, Some(_)) if stage.is_some() => TxDecision::Answer(TxState::Busy),
         (_, None) if prepare => TxDecision::Begin { stage: stage.is_some(), prepare },
-        (_, prepared) => TxDecision::Answer(prepared_at(prepared.unwrap_or(TxClock::ZERO))),
+        _ => TxDecision::Answer(state_of(present)),
     }
 }
 
-fn prepared_at(time: TxClock) -> TxState {
-    TxState::Prepared { time, latest: TxClock::ZERO }
+fn state_of(attempt: &TxAttempt) -> TxState {
+    TxState::prepared(attempt.prepared.unwrap_or(TxClock::ZERO), TxClock::ZERO, attempt.deadline)
 }

@@ -158,6 +158,7 @@ impl Sequencer {
         if let Some(time) = prepared {
             plan.stamp_events(tx, time);
         }
+        let deadline = prepared.and_then(|time| self.commit_deadline(tx, observed, time));
         let Plan { after: latest, skipped, mut values, added, kept_ttls, .. } = plan;
         // Any part of this attempt that is already prepared or staged is kept.
         let present = self.locks.get(&tx.id).filter(|intent| intent.attempt.number == begin.attempt);
@@ -194,6 +195,7 @@ impl Sequencer {
             division: begin.division,
             staged,
             prepared,
+            deadline,
             committed: None,
             participants,
             holds,
@@ -204,7 +206,19 @@ impl Sequencer {
         self.unlocked |= self.locks.get(&tx.id).is_some_and(|intent| !intent.rows.is_empty());
         self.locks.insert(Arc::new(PreparedTx::of(&held, self.bytes().saturating_sub(before))));
         let time = prepared.unwrap_or(TxClock::ZERO);
-        Verdict::TxState { standing: TxState::Prepared { time, latest }, sequence }
+        Verdict::TxState { standing: TxState::prepared(time, latest, deadline), sequence }
+    }
+
+    /// The first timestamp after `prepared` at which a value that the transaction has looked up
+    /// expires, or at which a held range may lose a row in that way.
+    fn commit_deadline(&self, tx: &Transaction, observed: &Observed, prepared: TxClock) -> Option<TxClock> {
+        if observed.ranges.is_empty() {
+            return None;
+        }
+        let ops = tx.ops.iter().enumerate();
+        let ends = ops.filter_map(|(position, op)| self.latest(position, op, observed).0.ends());
+        let unchecked = observed.ranges.values().filter_map(|range| Some(range.held.checked_until?.next()));
+        ends.chain(unchecked).filter(|end| prepared < *end).min()
     }
 
     /// Handles all requests other than [`TxRequest::Begin`].

@@ -59,6 +59,7 @@ impl Steps {
                     let writes = std::mem::take(&mut held.writes);
                     let stays = held.staged.is_some().then(|| Intent {
                         prepared: None,
+                        deadline: None,
                         committed: Some(*time),
                         holds: Vec::new(),
                         writes: Vec::new(),

@@ -93,6 +93,7 @@ impl Writer {
                     division: 0,
                     staged: before.map_or((what == 0).then_some(9), |held| held.staged),
                     prepared: Some(now),
+                    deadline: None,
                     committed: None,
                     participants: vec![1, 2],
                     holds: vec![(TableId(2), Bytes::from_static(b"held"))],

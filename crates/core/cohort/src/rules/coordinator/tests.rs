@@ -3,14 +3,19 @@
 //! delayed or duplicated. Rows may be locked, fail a condition or be reported as moved, whether or
 //! not they were prepared earlier. Participants may forget committed transactions. A recovery task
 //! resolves undecided attempts. The invariants are that two clients never see different outcomes,
-//! and that at most one transaction is applied, atomically and once.
+//! and that at most one transaction is applied, atomically and once. [`ranges`] adds range holds.
+
+mod ranges;
 
 use super::*;
 use crate::two_phase::{TxAttempt, TxDecision, TxKnowledge, TxRequest, rule};
+use ranges::HeldRange;
 use std::collections::{BTreeSet, HashSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
 
 type Core = Coordinator<u8>;
+
+const STALE: Refusal = Refusal::Stale { op: 0, latest: TxClock(1) };
 
 /// The faults that may still be injected in one run.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
@@ -77,6 +82,8 @@ struct World {
     winner: Option<u64>,
     /// The fingerprints of the transactions whose clients were told that the ID is in use.
     rejected: BTreeSet<u64>,
+    /// The range that the transaction holds, if any.
+    held: Option<HeldRange>,
 }
 
 fn anchor_of(sites: &[Site]) -> usize {
@@ -96,6 +103,7 @@ impl World {
             reuses_id: false,
             winner: None,
             rejected: BTreeSet::new(),
+            held: None,
             sites,
             faults,
         };
@@ -173,8 +181,12 @@ impl World {
                 let time = u64::from(attempt) * 10 + [5, 7, 6][to];
                 // A cohort never assigns a timestamp at or before an existing version.
                 let time = TxClock(if self.written[to].is_some() { 1000 + time } else { time });
+                if prepare && self.has_changed_range(to, time) {
+                    return vec![(self.clone(), SiteReply::TxState(TxState::Refused(STALE)))];
+                }
                 let prepared = if prepare { Some(time) } else { same.and_then(|it| it.prepared) };
-                known.attempt = Some(TxAttempt { number: attempt, staged, prepared, division: 0 });
+                let deadline = prepared.and(self.expiry_in_range(to));
+                known.attempt = Some(TxAttempt { number: attempt, staged, prepared, deadline, division: 0 });
                 known.fingerprint = fingerprint;
                 let mut all = Vec::new();
                 if prepare && self.faults.blocked != 0 {
@@ -185,11 +197,10 @@ impl World {
                 if prepare && self.faults.refused != 0 {
                     let mut world = self.clone();
                     world.faults.refused -= 1;
-                    let refusal = Refusal::Stale { op: 0, latest: TxClock(1) };
-                    all.push((world, SiteReply::TxState(TxState::Refused(refusal))));
+                    all.push((world, SiteReply::TxState(TxState::Refused(STALE))));
                 }
                 let time = if prepare { time } else { TxClock::ZERO };
-                all.push((world, SiteReply::TxState(TxState::Prepared { time, latest: TxClock::ZERO })));
+                all.push((world, SiteReply::TxState(TxState::prepared(time, TxClock::ZERO, deadline))));
                 return all;
             }
             TxDecision::Commit(time) => {
@@ -338,6 +349,7 @@ impl World {
                 all.push(world);
             }
         }
+        all.extend(self.after_write_into_range());
         self.look_on(&mut all);
         all
     }
@@ -424,6 +436,7 @@ impl World {
 
     /// Checks the invariants.
     fn check(&self) {
+        self.check_held_range();
         let anchor = &self.known[anchor_of(&self.sites)];
         let is_rejected = self.winner.is_some_and(|it| self.rejected.contains(&it));
         assert!(!is_rejected, "a rejected transaction committed: {self:#?}");

@@ -3,8 +3,9 @@
 //!
 //! ```text
 //! step:      | kind u8 | id length u16 | id | fingerprint u64 | attempt u32 | by kind |
-//! kind 1:    intent: | flags u8 (1 staged, 2 prepared, 4 committed, 8 division follows)
-//!            | [division u64] | owner u64 | time u64 | participants u32 | hash u32 …
+//! kind 1:    intent: | flags u8 (1 staged, 2 prepared, 4 committed, 8 division, 16 deadline)
+//!            | [division u64] | [deadline u64] | owner u64 | time u64
+//!            | participants u32 | hash u32 …
 //!            | holds u32 | { table u64 | key length u16 | key } … | writes u32 | write … |
 //! kind 2:    given up, with all earlier attempts
 //! kind 3:    committed: | time u64 |
@@ -25,6 +26,7 @@ const STAGED: u8 = 1;
 const PREPARED: u8 = 2;
 const COMMITTED: u8 = 4;
 const DIVIDED: u8 = 8;
+const DEADLINE: u8 = 16;
 
 /// The state of an undecided attempt in this cohort.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -41,6 +43,8 @@ pub struct Intent {
     pub staged: Option<u64>,
     /// The timestamp that this cohort assigned, if it has prepared rows.
     pub prepared: Option<TxClock>,
+    /// The timestamp before which the attempt must commit. Requires cell version 0.10.
+    pub deadline: Option<TxClock>,
     /// The commit timestamp, if the transaction is committed and the record remains only until all
     /// participants know the outcome.
     pub committed: Option<TxClock>,
@@ -123,10 +127,14 @@ fn encode_held(out: &mut BytesMut, held: &Intent) {
         flag(STAGED, held.staged.is_some())
             | flag(PREPARED, held.prepared.is_some())
             | flag(COMMITTED, held.committed.is_some())
-            | flag(DIVIDED, held.division != 0),
+            | flag(DIVIDED, held.division != 0)
+            | flag(DEADLINE, held.deadline.is_some()),
     );
     if held.division != 0 {
         out.put_u64_le(held.division);
+    }
+    if let Some(deadline) = held.deadline {
+        out.put_u64_le(deadline.0);
     }
     out.put_u64_le(held.staged.unwrap_or(0));
     out.put_u64_le(held.committed.or(held.prepared).unwrap_or(TxClock::ZERO).0);
@@ -177,7 +185,8 @@ fn decode_held(r: &mut Reader, id: TxId, fingerprint: u64, attempt: u32) -> Resu
     if (flags & DIVIDED != 0) != (division != 0) {
         return Err(EntryError::Malformed { what: "division" });
     }
-    let flags = flags & !DIVIDED;
+    let deadline = if flags & DEADLINE == 0 { None } else { Some(TxClock(r.u64("deadline")?)) };
+    let flags = flags & !(DIVIDED | DEADLINE);
     let owner = r.u64("owner")?;
     let time = TxClock(r.u64("time")?);
     let (staged, prepared, committed) = match flags {
@@ -212,6 +221,7 @@ fn decode_held(r: &mut Reader, id: TxId, fingerprint: u64, attempt: u32) -> Resu
         division,
         staged: staged.then_some(owner),
         prepared: prepared.then_some(time),
+        deadline,
         committed: committed.then_some(time),
         participants,
         holds,
@@ -262,6 +272,7 @@ mod tests {
                         division: fingerprint % 3,
                         staged,
                         prepared: if committed { None } else { time.map(TxClock) },
+                        deadline: (attempt % 2 == 0).then_some(TxClock(fingerprint)),
                         committed: committed.then_some(TxClock(time.unwrap_or(9))),
                         participants,
                         holds,

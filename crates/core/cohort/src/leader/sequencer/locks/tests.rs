@@ -284,3 +284,23 @@ fn what_is_proposed_about_one_that_waits_is_not_forgotten() {
     let verdict = b.sequencer.begin(|_, after| after, &begin, 0, &observed);
     assert_ne!(verdict, Verdict::Reread, "no waiters remain, so the state is released");
 }
+
+#[test]
+fn an_attempt_must_commit_before_a_held_row_may_expire() {
+    use crate::leader::sequencer::ObservedRange;
+    use skein_model::{KeyRange, RangeAction, RangeOp};
+    use skein_storage::rows::HeldRange;
+    let (op, end) = (RangeOp::new(TableId(1), KeyRange::ALL, RangeAction::Hold), TxClock(2 * WALL));
+    for (ends, checked_until) in [(Some(end), None), (None, Some(end.prev()))] {
+        let (mut b, mut observed) = (Bench::new(), seen(1));
+        let held = HeldRange { ends, checked_until, ..HeldRange::default() };
+        observed.ranges.insert(0, ObservedRange { op: op.clone(), since: TxClock(1), held });
+        let tx = Transaction { condition: Some(TxClock(1)), ..tx(1, vec![op.row_op()]) };
+        let begin = Begin { tx, fingerprint: 0, attempt: 1, division: 0, stage: None };
+        // The second response comes from the intent.
+        for _ in 0..2 {
+            let state = standing(b.sequencer.begin(|_, _| TxClock(WALL), &begin, 0, &observed));
+            assert_eq!(state.commit_times(), Some(TxClock(WALL)..end));
+        }
+    }
+}

@@ -3,6 +3,7 @@
 use crate::client::Client;
 use crate::error::Error;
 use crate::pool::Call;
+use crate::ranges::check_keys;
 use crate::routed_request::RowScope;
 use crate::rows::{Table, Written, check_key, check_value};
 use base64::Engine as _;
@@ -11,7 +12,7 @@ use bytes::Bytes;
 use http::Method;
 use serde::de::IgnoredAny;
 use skein_model::limits::{BATCH_BYTES_MAX, BATCH_OPS_MAX};
-use skein_model::{ContentType, Patch, Ttl, TxClock, TxId, Value};
+use skein_model::{ContentType, KeyRange, Patch, Ttl, TxClock, TxId, Value};
 use tokio::time::Instant;
 
 /// The approximate per-operation overhead in a request, excluding the key and value.
@@ -21,6 +22,8 @@ const OP_BYTES: usize = 72;
 /// applies them atomically.
 #[derive(Debug, Clone, Default)]
 pub struct Batch {
+    /// Each with its own condition timestamp, if any. They precede the other operations.
+    ranges: Vec<(RangeOp, Option<TxClock>)>,
     ops: Vec<Op>,
     condition: Option<TxClock>,
     id: Option<TxId>,
@@ -33,6 +36,27 @@ struct Op {
     kind: Kind,
     /// The row's TTL. `None` selects the table's default.
     ttl: Option<Option<Ttl>>,
+    /// A condition timestamp for this row alone.
+    condition: Option<TxClock>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct RangeOp {
+    pub(crate) table: Table,
+    pub(crate) keys: KeyRange,
+    pub(crate) kind: RangeKind,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum RangeKind {
+    Hold,
+    /// The keys are those with some prefix.
+    HoldIndex {
+        /// The query as JSON fields, each after a comma.
+        fields: String,
+        through: Option<String>,
+    },
+    Delete,
 }
 
 #[derive(Debug, Clone)]
@@ -83,6 +107,17 @@ impl Batch {
         self.op(table, key.as_ref(), Kind::Hold)
     }
 
+    /// Deletes all rows of a range, except those that the batch creates or puts.
+    pub fn delete_range(self, table: &Table, keys: KeyRange) -> Batch {
+        self.range(RangeOp { table: table.clone(), keys, kind: RangeKind::Delete }, None)
+    }
+
+    /// Requires that no row of a range has been inserted, changed or deleted since
+    /// [`Batch::unchanged_since`].
+    pub fn hold_range(self, table: &Table, keys: KeyRange) -> Batch {
+        self.range(RangeOp { table: table.clone(), keys, kind: RangeKind::Hold }, None)
+    }
+
     /// Requires the latest version of every held, updated and deleted row to be at or before this
     /// timestamp.
     pub fn unchanged_since(mut self, time: TxClock) -> Batch {
@@ -98,8 +133,29 @@ impl Batch {
         self
     }
 
-    pub(crate) fn op(mut self, table: &Table, key: &[u8], kind: Kind) -> Batch {
-        self.ops.push(Op { table: table.clone(), key: Bytes::copy_from_slice(key), kind, ttl: None });
+    fn op(self, table: &Table, key: &[u8], kind: Kind) -> Batch {
+        self.op_if(table, key, kind, None)
+    }
+
+    pub(crate) fn op_if(
+        mut self,
+        table: &Table,
+        key: &[u8],
+        kind: Kind,
+        condition: Option<TxClock>,
+    ) -> Batch {
+        self.ops.push(Op {
+            table: table.clone(),
+            key: Bytes::copy_from_slice(key),
+            kind,
+            ttl: None,
+            condition,
+        });
+        self
+    }
+
+    pub(crate) fn range(mut self, op: RangeOp, condition: Option<TxClock>) -> Batch {
+        self.ranges.push((op, condition));
         self
     }
 
@@ -146,11 +202,20 @@ impl Batch {
         let bytes: usize = self.ops.iter().map(|op| OP_BYTES + op.key.len() + value_bytes(op)).sum();
         let mut body = Vec::with_capacity(bytes.min(BATCH_BYTES_MAX));
         body.push(b'[');
-        for (number, op) in self.ops.iter().enumerate() {
-            if 0 < number {
+        for (op, condition) in &self.ranges {
+            if 1 < body.len() {
+                body.push(b',');
+            }
+            push_range(&mut body, op)?;
+            push_condition(&mut body, *condition);
+            body.push(b'}');
+        }
+        for op in &self.ops {
+            if 1 < body.len() {
                 body.push(b',');
             }
             push_name(&mut body, op)?;
+            push_condition(&mut body, op.condition);
             let patch = |patch: &Bytes| Value { content_type: ContentType::Json, bytes: patch.clone() };
             let (name, value) = match &op.kind {
                 Kind::Create(value) => ("create", Some(value.clone())),
@@ -220,14 +285,43 @@ fn push_name(body: &mut Vec<u8>, op: &Op) -> Result<(), Error> {
     check_key(&op.key)?;
     body.extend_from_slice(b"{\"table\":");
     push_string(body, op.table.name())?;
-    match std::str::from_utf8(&op.key) {
-        Ok(key) => {
-            body.extend_from_slice(b",\"key\":");
-            push_string(body, key)?;
-        }
-        Err(_) => push_base64(body, "keyBase64", &op.key),
+    push_key(body, "key", &op.key)
+}
+
+/// Appends a range operation without its closing brace.
+fn push_range(body: &mut Vec<u8>, RangeOp { table, keys, kind }: &RangeOp) -> Result<(), Error> {
+    check_keys(keys)?;
+    body.extend_from_slice(b"{\"table\":");
+    push_string(body, table.name())?;
+    let name = if *kind == RangeKind::Delete { "delete" } else { "hold" };
+    body.extend_from_slice(format!(",\"op\":\"{name}\"").as_bytes());
+    let RangeKind::HoldIndex { fields, through } = kind else {
+        // Without a prefix, a key alone would name one row.
+        push_key(body, "prefix", b"")?;
+        push_key(body, "key", &keys.start)?;
+        return keys.end.iter().try_for_each(|end| push_key(body, "end", end));
+    };
+    body.extend_from_slice(fields.as_bytes());
+    push_key(body, "prefix", &keys.start)?;
+    through.iter().try_for_each(|through| push_key(body, "through", through.as_bytes()))
+}
+
+/// Appends a field with a key, in base64 unless the key is UTF-8.
+fn push_key(body: &mut Vec<u8>, name: &str, key: &[u8]) -> Result<(), Error> {
+    let Ok(text) = str::from_utf8(key) else {
+        push_base64(body, &format!("{name}Base64"), key);
+        return Ok(());
+    };
+    body.extend_from_slice(b",\"");
+    body.extend_from_slice(name.as_bytes());
+    body.extend_from_slice(b"\":");
+    push_string(body, text)
+}
+
+fn push_condition(body: &mut Vec<u8>, condition: Option<TxClock>) {
+    if let Some(TxClock(micros)) = condition {
+        body.extend_from_slice(format!(",\"conditionTxClock\":{micros}").as_bytes());
     }
-    Ok(())
 }
 
 fn push_string(body: &mut Vec<u8>, text: &str) -> Result<(), Error> {
@@ -252,8 +346,14 @@ impl Client {
     }
 
     pub(crate) async fn commit_by(&self, batch: &Batch, deadline: Instant) -> Result<Written, Error> {
-        let scope =
-            batch.ops.first().map_or(RowScope::Anywhere, |op| self.inner.scope_of(&op.table, &op.key));
+        let scope = match (batch.ops.first(), batch.ranges.first()) {
+            (Some(op), _) => self.inner.scope_of(&op.table, &op.key),
+            (None, Some((op, _))) => self.inner.scope_of_range(&op.table, &op.keys),
+            (None, None) => RowScope::Anywhere,
+        };
+        if !batch.ranges.is_empty() {
+            self.check_one_cell()?;
+        }
         let mut call = Call::new(Method::POST, "/batch-write");
         if let Some(condition) = batch.condition {
             call = call.header("condition-txclock", condition);

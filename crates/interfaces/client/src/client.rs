@@ -11,6 +11,7 @@ use crate::routed_request::RowScope;
 use crate::socket::Connector;
 use crate::topology::Topology;
 use crate::topology_file::{self, Remembered};
+use crate::transaction::{Claims, Enclosing};
 use futures_util::FutureExt;
 use http::Method;
 use skein_model::limits::SKEW_MAX_MICROS;
@@ -36,13 +37,14 @@ const SPARE_MAX: usize = 64;
 #[derive(Clone)]
 pub struct Client {
     pub(crate) inner: Arc<Inner>,
-    deadline: Duration,
+    pub(crate) deadline: Duration,
     /// The write concern and its timeout.
     pub(crate) copies: Option<Arc<(Copies, Duration)>>,
     /// The `Expires-In` header for single-row writes.
     pub(crate) ttl: Option<Arc<str>>,
     /// Set while this client acts on behalf of a `GroupClient`.
     pub(crate) context: Option<Arc<CellContext>>,
+    pub(crate) enclosing: Enclosing,
 }
 
 impl std::fmt::Debug for Client {
@@ -58,6 +60,7 @@ pub(crate) struct Inner {
     pub(crate) config: Config,
     pub(crate) pool: Pool,
     pub(crate) cache: Mutex<Cache>,
+    pub(crate) claims: Claims,
     pub(crate) under_way: Semaphore,
     /// The prefix of this client's request IDs.
     pub(crate) name: String,
@@ -126,6 +129,7 @@ impl Client {
         let inner = Arc::new(Inner {
             pool,
             cache: Mutex::new(Cache::new(config.cache_bytes_max)),
+            claims: Claims::default(),
             under_way: Semaphore::new(config.requests_max),
             name: draw_name()?,
             topology: RwLock::new(Arc::new(topology.clone())),
@@ -143,7 +147,7 @@ impl Client {
             refresh(Arc::downgrade(&inner), inner.suspect.clone(), inner.config.refresh).boxed(),
         );
         *locked(&inner.refresher) = Some(refresher.abort_handle());
-        Ok(Client { inner, deadline, copies: None, ttl: None, context: None })
+        Ok(Client { inner, deadline, copies: None, ttl: None, context: None, enclosing: Enclosing::Task })
     }
 
     /// Returns a clone with a different request deadline.

@@ -19,6 +19,13 @@ pub struct Refused {
     pub writer: Option<String>,
 }
 
+impl Refused {
+    /// A rejection that the client has determined without a request.
+    pub(crate) fn local(status: u16, kind: &str, detail: String) -> Refused {
+        Refused { status, kind: kind.to_owned(), detail, request_id: String::new(), writer: None }
+    }
+}
+
 impl std::fmt::Display for Refused {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let space = if self.kind.is_empty() { "" } else { " " };

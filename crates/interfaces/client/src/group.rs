@@ -226,6 +226,7 @@ impl GroupClient {
 
     /// Reads a row from the first cell that can serve it.
     pub async fn get(&self, table: &Table, key: impl AsRef<[u8]>) -> Result<CellRow, Error> {
+        self.check_outside("get")?;
         let (deadline, mut order) = (Instant::now() + self.deadline, Vec::new());
         let (mut behind, mut unavailable) = (None, None);
         loop {
@@ -255,6 +256,7 @@ impl GroupClient {
     /// Reads a row from all cells concurrently, for at most [`GroupConfig::switch_reads_after`],
     /// and returns the version with the newest origin. Fails if no cell responds.
     pub async fn latest(&self, table: &Table, key: impl AsRef<[u8]>) -> Result<Latest, Error> {
+        self.check_outside("latest")?;
         let deadline = Instant::now() + self.deadline.min(self.cells.config.switch_reads_after);
         let (names, key) = (&self.cells.config.cells, key.as_ref());
         let reads =
@@ -334,6 +336,13 @@ impl GroupClient {
             };
             route.go_on(error).await?;
         }
+    }
+
+    /// Rejects a read in the closure of one of this client's transactions.
+    fn check_outside(&self, what: &'static str) -> Result<(), Error> {
+        let is_own =
+            |client: &Client| client.context.as_ref().is_some_and(|it| Arc::ptr_eq(&it.cells, &self.cells));
+        crate::transaction::check_outside(what, is_own)
     }
 
     async fn context(&self, cell: usize, failover: Failover, deadline: Instant) -> Result<Client, Error> {
@@ -548,7 +557,7 @@ async fn probe(cells: Weak<Cells>, cell: usize, table: Table) {
         // Probe with a request that needs every cohort's leader. A rejection also shows that the
         // cell is responding.
         let response =
-            async { cells.client(cell, deadline).await?.settle(&table, TxClock::ZERO, deadline).await };
+            async { cells.client(cell, deadline).await?.settle(&table, None, TxClock::ZERO, deadline).await };
         if matches!(response.await, Ok(_) | Err(Error::Refused(_))) {
             let wait = config.return_after / 2 + jitter(config.return_after);
             if *returns_at.get_or_insert(Instant::now() + wait) <= Instant::now() {

@@ -110,6 +110,9 @@ impl Client {
         key: impl AsRef<[u8]>,
         at: Option<TxClock>,
     ) -> Result<Option<Download>, Error> {
+        if at.is_none() {
+            self.check_outside("download")?;
+        }
         let (table, key) = (table.clone(), Bytes::copy_from_slice(key.as_ref()));
         let response = self.ask_row(Method::HEAD, &table, &key, at, None).await?;
         if response.status != 200 {

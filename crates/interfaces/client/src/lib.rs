@@ -14,8 +14,8 @@
 //! distinguishes the two cases, also for app calls and schema changes.
 //!
 //! **Transactions** ([`Client::transaction`]) read from a snapshot, and commit only if none of the
-//! rows they read has changed; otherwise they are retried. **Scans** ([`Client::scan`]) stream a
-//! snapshot in parallel slices, and resume after a connection failure. **Watches**
+//! rows and ranges they read has changed; otherwise they are retried. **Scans** ([`Client::scan`])
+//! stream a snapshot in parallel slices, and resume after a connection failure. **Watches**
 //! ([`Client::watch`]) stream changes to a table. **The cache** stores each row with the interval
 //! over which it is known to be valid, so that a transaction uses only cached rows that form a
 //! consistent snapshot.
@@ -35,7 +35,7 @@
 //!
 //! Read in this order: `client`, `routed_request` (routing and retries), `pool`, `shared` and
 //! `socket` (connections), `topology`, `rows`, `batch`, `transaction`, `cache`, `scan`, `watch`,
-//! `query`, `large`, `apps`, `lock`, `admin`, `schema`, `group`.
+//! `ranges`, `query`, `large`, `apps`, `lock`, `admin`, `schema`, `group`.
 #![forbid(unsafe_code)]
 
 mod admin;
@@ -54,6 +54,7 @@ mod large;
 mod lock;
 mod pool;
 mod query;
+mod ranges;
 mod response;
 mod routed_request;
 mod rows;
@@ -77,12 +78,15 @@ pub use http_pool::{HttpPool, PoolConnector};
 pub use large::{Download, UploadOptions};
 pub use lock::Lock;
 pub use query::{Query, QueryRows};
+pub use ranges::RangeDeleted;
 pub use rows::{Row, Table, Written, json, typed};
 pub use scan::{Scan, ScanOptions, ScannedRow};
 pub use schema::{Index, TableOptions};
 pub use shared::{Gone, SharedConnection};
-pub use skein_model::{CellId, ContentType, HostId, Origin, Patch, Pick, TableId, Ttl, TxClock, TxId, Value};
+pub use skein_model::{
+    CellId, ContentType, HostId, KeyRange, Origin, Patch, Pick, TableId, Ttl, TxClock, TxId, Value,
+};
 pub use socket::{Address, Connector, Socket, UnknownCa, host_of, http1};
 pub use topology::{Cohort, Topology};
-pub use transaction::{Transaction, TransactionOptions};
+pub use transaction::{RangeRead, Transaction, TransactionOptions};
 pub use watch::{Changes, Watch, WatchOptions};

@@ -2,26 +2,34 @@
 
 use crate::client::Client;
 use crate::error::Error;
-use crate::pool::Call;
-use crate::routed_request::{RoutedRequest, RowScope, error_of};
-use crate::rows::{Table, encode, unusable};
-use crate::scan::{self, ScannedRow};
-use http::Method;
+use crate::rows::{Table, encode};
+use crate::scan::ScannedRow;
+use bytes::Bytes;
 use serde_json::Value as Json;
-use skein_model::Pick;
+use serde_json::value::RawValue;
+use skein_model::KeyRange;
 use std::collections::VecDeque;
 
 /// The maximum number of rows per request.
-const PAGE_ROWS: usize = 500;
+pub(crate) const PAGE_ROWS: usize = 500;
 
 /// A secondary index query. Index values are strings, numbers or booleans.
 #[derive(Debug, Clone)]
-pub struct Query(String);
+pub struct Query {
+    parameters: Vec<(&'static str, String)>,
+    prefix: Bytes,
+}
 
 impl Query {
     /// Selects all rows in the named index, in index order.
     pub fn by(index: &str) -> Query {
-        Query(format!("by={}", encode(index.as_bytes())))
+        Query { parameters: vec![("by", index.to_owned())], prefix: Bytes::new() }
+    }
+
+    /// Selects only rows whose keys begin with these bytes. Within a partition, the query then
+    /// involves one cohort.
+    pub fn prefix(self, prefix: impl AsRef<[u8]>) -> Query {
+        Query { prefix: Bytes::copy_from_slice(prefix.as_ref()), ..self }
     }
 
     /// Selects rows whose indexed value equals `value`. If called more than once, selects rows
@@ -47,12 +55,46 @@ impl Query {
 
     /// Adds an HTTP query parameter, such as `is` or `until`, whose text the server will parse.
     /// Unlike a JSON value, text can represent numbers of any precision.
-    pub fn parameter(self, name: &'static str, text: &str) -> Query {
-        Query(format!("{}&{name}={}", self.0, encode(text.as_bytes())))
+    pub fn parameter(mut self, name: &'static str, text: &str) -> Query {
+        self.parameters.push((name, text.to_owned()));
+        self
     }
 
     fn with(self, name: &'static str, value: Json) -> Query {
         self.parameter(name, &value.to_string())
+    }
+
+    pub(crate) fn keys(&self) -> KeyRange {
+        KeyRange::of_prefix(&self.prefix)
+    }
+
+    pub(crate) fn parameters(&self) -> String {
+        let given = self.parameters.iter().map(|(name, text)| (*name, text.as_bytes()));
+        let all = given.chain((!self.prefix.is_empty()).then_some(("prefix", &self.prefix[..])));
+        Vec::from_iter(all.map(|(name, bytes)| format!("{name}={}", encode(bytes)))).join("&")
+    }
+
+    /// The fields with which a batch holds the query's result, each after a comma.
+    pub(crate) fn hold_fields(&self) -> Result<String, Error> {
+        let (mut fields, mut values) = (String::new(), Vec::new());
+        for (name, text) in &self.parameters {
+            // The server reads a parameter as JSON if it can, and otherwise as a string.
+            let is_json = *name != "by" && serde_json::from_str::<&RawValue>(text).is_ok();
+            let json = if is_json { text.clone() } else { Json::from(text.as_str()).to_string() };
+            match *name {
+                "is" => values.push(json),
+                "by" | "from" | "to" => fields += &format!(",\"{name}\":{json}"),
+                "reverse" => {}
+                _ => {
+                    let why = format!("a transaction does not accept the parameter `{name}`");
+                    return Err(Error::Invalid { what: "query", why });
+                }
+            }
+        }
+        if !values.is_empty() {
+            fields += &format!(",\"is\":[{}]", values.join(","));
+        }
+        Ok(fields)
     }
 }
 
@@ -60,7 +102,8 @@ impl Query {
 #[derive(Debug)]
 pub struct QueryRows {
     client: Client,
-    path: String,
+    table: Table,
+    keys: KeyRange,
     /// The query parameters for the next page.
     next: Option<String>,
     rows: VecDeque<ScannedRow>,
@@ -70,8 +113,12 @@ impl Client {
     /// Starts a query. If the index is still being built, waits until it is ready or the client's
     /// deadline passes.
     pub async fn query(&self, table: &Table, query: Query) -> Result<QueryRows, Error> {
-        let next = Some(format!("{}&limit={PAGE_ROWS}", query.0));
-        let mut rows = QueryRows { client: self.clone(), path: table.path()?, next, rows: VecDeque::new() };
+        if !query.parameters.iter().any(|(name, _)| matches!(*name, "until" | "at")) {
+            self.check_outside("query")?;
+        }
+        let (keys, next) = (query.keys(), Some(query.parameters()));
+        let mut rows =
+            QueryRows { client: self.clone(), table: table.clone(), keys, next, rows: VecDeque::new() };
         rows.fetch().await.map(|()| rows)
     }
 }
@@ -86,22 +133,9 @@ impl QueryRows {
     }
 
     async fn fetch(&mut self) -> Result<(), Error> {
-        let path = format!("{}?{}", self.path, self.next.as_deref().unwrap_or_default());
-        let call = Call::new(Method::GET, path).header("accept", "application/x-ndjson");
-        let response = self
-            .client
-            .inner
-            .run(&RoutedRequest::question(call, RowScope::Anywhere, self.client.deadline()))
-            .await?;
-        if response.status != 200 {
-            return Err(error_of(&response, None));
-        }
-        let lines = response.body.split(|byte| *byte == b'\n').filter(|line| !line.is_empty());
-        let rows = lines.map(|line| scan::parse(&response.body.slice_ref(line), Pick::Latest));
-        self.rows = rows.collect::<Result<_, _>>().map_err(|why| unusable(&why))?;
-        self.next = response
-            .header("link")
-            .and_then(|link| Some(link.split_once('?')?.1.split_once('>')?.0.to_owned()));
+        let (client, parameters) = (&self.client, self.next.as_deref().unwrap_or_default());
+        let page = client.page(&self.table, &self.keys, parameters, PAGE_ROWS, client.deadline()).await?;
+        (self.rows, self.next) = (page.rows.into(), page.next);
         Ok(())
     }
 }

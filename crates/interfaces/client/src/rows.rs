@@ -265,14 +265,29 @@ impl Client {
 
     /// Reads several rows at a single timestamp, and returns them in request order.
     pub async fn get_many(&self, rows: &[(Table, Bytes)]) -> Result<Vec<Row>, Error> {
+        match self.transaction_to_join("get_many")? {
+            Some(tx) => Box::pin(tx.get_many(rows)).await,
+            None => self.read_many(rows, None, self.deadline()).await,
+        }
+    }
+
+    pub(crate) async fn read_many(
+        &self,
+        rows: &[(Table, Bytes)],
+        at: Option<TxClock>,
+        deadline: tokio::time::Instant,
+    ) -> Result<Vec<Row>, Error> {
         let mut batch = Batch::new();
         for (table, key) in rows {
             batch = batch.hold(table, key);
         }
         let mut call = Call::new(Method::POST, "/batch-read");
+        if let Some(at) = at {
+            call = call.header("read-txclock", at);
+        }
         call.body = batch.names()?.into();
         let scope = rows.first().map_or(RowScope::Anywhere, |(table, key)| self.inner.scope_of(table, key));
-        let request = RoutedRequest::question(call, scope, self.deadline());
+        let request = RoutedRequest::question(call, scope, deadline);
         let response = self.inner.run(&request).await?;
         let (200, Some(read_time)) = (response.status, response.clock("read-txclock")) else {
             return Err(error_of(&response, None));
@@ -295,7 +310,10 @@ impl Client {
     /// Reads the current state of a row. The result reflects every write acknowledged before the
     /// call.
     pub async fn get(&self, table: &Table, key: impl AsRef<[u8]>) -> Result<Row, Error> {
-        self.read(table, key.as_ref(), None, self.deadline()).await
+        match self.transaction_to_join("get")? {
+            Some(tx) => Box::pin(tx.get(table, key.as_ref())).await,
+            None => self.read(table, key.as_ref(), None, self.deadline()).await,
+        }
     }
 
     /// Reads a row as of a past timestamp.

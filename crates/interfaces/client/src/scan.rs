@@ -4,9 +4,10 @@
 use crate::client::{Client, Inner, jitter};
 use crate::error::Error;
 use crate::pool::{Call, Fault};
+use crate::ranges::{check_keys, key_parameters};
 use crate::response::{HttpResponse, Verdict};
-use crate::routed_request::{RoutedRequest, RowScope, check_path, error_of};
-use crate::rows::{Table, check_key, encode};
+use crate::routed_request::{RowScope, check_path, error_of};
+use crate::rows::{Table, encode};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::{Buf as _, Bytes, BytesMut};
@@ -74,6 +75,11 @@ impl ScanOptions {
         let KeyRange { start, end } = KeyRange::of_prefix(&Bytes::copy_from_slice(prefix.as_ref()));
         ScanOptions { start, end, ..ScanOptions::default() }
     }
+
+    pub(crate) fn keys(&self) -> Result<KeyRange, Error> {
+        let keys = KeyRange { start: self.start.clone(), end: self.end.clone() };
+        check_keys(&keys).map(|()| keys)
+    }
 }
 
 impl Default for ScanOptions {
@@ -138,17 +144,21 @@ impl Client {
             let why = format!("{slices} is not a power of two from 1 to {SLICES_MAX}");
             return Err(Error::Invalid { what: "slices", why });
         }
-        check_key(&options.start)?;
-        options.end.as_deref().map_or(Ok(()), check_key)?;
+        let keys = options.keys()?;
         let until = match options.until {
             Some(until) => until,
-            None => self.settle(table, options.since, self.deadline()).await?,
+            None => {
+                self.check_outside("scan")?;
+                self.settle(table, Some(&keys), options.since, self.deadline()).await?
+            }
         };
         let (sender, chunks) = mpsc::channel(slices as usize);
         let mut tasks = JoinSet::new();
         for slice in 0..slices {
             let task = SliceTask {
                 inner: self.inner.clone(),
+                table: table.clone(),
+                keys: keys.clone(),
                 path: table.path()?,
                 options: options.clone(),
                 until,
@@ -164,50 +174,33 @@ impl Client {
 
     /// Counts the rows that a scan would return.
     pub async fn count(&self, table: &Table, options: &ScanOptions) -> Result<u64, Error> {
-        check_key(&options.start)?;
-        let mut path = format!("{}?count&key={}", table.path()?, encode(&options.start));
-        if let Some(end) = &options.end {
-            path += &format!("&end={}", encode(end));
+        let mut more = format!("&since={}&pick={}", options.since, options.pick.name());
+        match options.until {
+            Some(until) => more += &format!("&until={until}"),
+            None => self.check_outside("count")?,
         }
-        if let Some(until) = options.until {
-            path += &format!("&until={until}");
-        }
-        path += &format!("&since={}&pick={}", options.since, options.pick.name());
-        let request =
-            RoutedRequest::question(Call::new(Method::GET, path), RowScope::Anywhere, self.deadline());
-        let response = self.inner.run(&request).await?;
-        #[derive(Deserialize)]
-        struct Counted {
-            count: u64,
-        }
-        match serde_json::from_slice::<Counted>(&response.body) {
-            Ok(counted) if response.status == 200 => Ok(counted.count),
-            _ => Err(error_of(&response, None)),
-        }
+        Ok(self.count_rows(table, &options.keys()?, &more, self.deadline()).await?.0)
     }
 
-    /// A timestamp at which all cohorts can be read. It covers every write that any cohort
-    /// acknowledged before this call, and everything that this client has seen.
+    /// A timestamp that covers every write to `keys` that was acknowledged before this call, and
+    /// everything that this client has seen. Without `keys`, it covers the writes of all cohorts.
     pub(crate) async fn settle(
         &self,
         table: &Table,
+        keys: Option<&KeyRange>,
         since: TxClock,
         deadline: Instant,
     ) -> Result<TxClock, Error> {
-        // Use an empty key range, because finding even the first matching row can be slow in a
-        // large table.
-        let path = format!("{}?limit=0&since={since}&key=x&end=x", table.path()?);
-        let call = Call::new(Method::GET, path);
-        let request = RoutedRequest::question(call, RowScope::Anywhere, deadline);
-        let seen = self.inner.seen();
-        let response = self.inner.run(&request).await?;
-        match (response.status, response.clock("read-txclock")) {
-            (200, Some(until)) => Ok(Inner::after_seen(until, seen)),
-            (200, None) => {
-                Err(Error::Unusable { detail: "the response to a scan has no Read-TxClock".to_owned() })
-            }
-            _ => Err(error_of(&response, None)),
-        }
+        // Outside a partition, use an empty range, because finding even the first matching row can
+        // be slow in a large table. This key has no separator, so it involves all cohorts.
+        let nothing = KeyRange { start: Bytes::from_static(b"\xff"), end: Some(Bytes::from_static(b"\xff")) };
+        let is_in_partition =
+            |keys: &&KeyRange| !matches!(self.inner.scope_of_range(table, keys), RowScope::Anywhere);
+        let keys = keys.filter(is_in_partition).unwrap_or(&nothing);
+        let (seen, parameters) =
+            (self.inner.seen(), format!("limit=0&since={since}&{}", key_parameters(keys)));
+        let (_, until) = self.read_range(table, keys, &parameters, deadline).await?;
+        Ok(Inner::after_seen(until, seen))
     }
 }
 
@@ -263,6 +256,8 @@ impl Scan {
 /// The task that fetches one slice.
 struct SliceTask {
     inner: Arc<Inner>,
+    table: Table,
+    keys: KeyRange,
     path: String,
     options: ScanOptions,
     until: TxClock,
@@ -296,7 +291,10 @@ impl SliceTask {
             if let Err(error) = check_path(&self.target()) {
                 break error;
             }
-            let order = self.inner.addresses(RowScope::Slice(self.slice, self.options.slices));
+            let order = self.inner.addresses(match self.inner.scope_of_range(&self.table, &self.keys) {
+                RowScope::Anywhere => RowScope::Slice(self.slice, self.options.slices),
+                partition => partition,
+            });
             let (before, due) = (self.at.clone(), deadline);
             let mut last = "the client has no known peers".to_owned();
             // Try one peer per attempt, in order of preference. Recently failed peers come last.

@@ -13,7 +13,7 @@ use crate::rows::{Table, encode, unusable};
 use http::Method;
 use serde::de::IgnoredAny;
 use serde_json::{Value as Json, json};
-use skein_model::{Ttl, duration};
+use skein_model::{TableId, Ttl, duration};
 use std::collections::BTreeMap;
 
 /// The definition of a secondary index.
@@ -46,6 +46,9 @@ pub struct TableOptions {
     pub ttl: Option<String>,
     /// The history retention, such as `7d` or `forever`.
     pub retain: Option<String>,
+    /// The separator that ends a row's partition key, such as `/`. Rows with the same partition key
+    /// are in one cohort.
+    pub partition: Option<char>,
     /// Whether to accept an existing table that has all the given settings.
     pub exist_ok: bool,
 }
@@ -67,6 +70,9 @@ impl TableOptions {
             if let Some(value) = value {
                 settings[name] = value.as_str().into();
             }
+        }
+        if let Some(separator) = self.partition {
+            settings["partition"] = separator.to_string().into();
         }
         Ok(settings)
     }
@@ -105,6 +111,14 @@ impl Description {
             {
                 return Err(self.mismatch(setting, Some(found), wanted));
             }
+        }
+        let separator = self.id.parse().ok().and_then(TableId::separator).map(char::from);
+        if let Some(wanted) = options.partition.filter(|wanted| Some(*wanted) != separator) {
+            return Err(self.mismatch(
+                "partition",
+                separator.map(String::from).as_deref(),
+                &wanted.to_string(),
+            ));
         }
         options.indexes.iter().try_for_each(|index| self.check_index(index))
     }
@@ -235,7 +249,7 @@ fn change(method: Method, table: &str, settings: &Json) -> Result<Call, Error> {
 }
 
 fn refusal(status: u16, kind: &str, detail: String) -> Error {
-    Error::Refused(Refused { status, kind: kind.to_owned(), detail, request_id: String::new(), writer: None })
+    Error::Refused(Refused::local(status, kind, detail))
 }
 
 async fn find(admin: &mut Admin<'_>, table: &str) -> Result<Option<Description>, Error> {

@@ -27,8 +27,8 @@ use std::task::{Context, Poll};
 use tokio::io::{AsyncReadExt as _, AsyncWrite as _};
 use tokio::sync::oneshot;
 
-/// The maximum response size in bytes: enough for a value, or for the topology of a large cell.
-pub(crate) const RESPONSE_BYTES_MAX: usize = VALUE_BYTES_MAX + (64 << 10);
+/// The maximum response size in bytes: enough for a full page that ends with the largest value.
+pub(crate) const RESPONSE_BYTES_MAX: usize = 3 * VALUE_BYTES_MAX;
 /// The amount of space to reserve in the receive buffer before each read, in bytes.
 const READ_BYTES: usize = 16 << 10;
 

@@ -6,7 +6,8 @@
 //! each later read narrows it. A later read either uses a cached row whose own interval overlaps
 //! the transaction's, or reads the row at the interval's end timestamp. The commit is conditional
 //! on that end timestamp, and includes a hold operation for every row that was read but not
-//! written. The commit therefore succeeds only if all of these rows are unchanged.
+//! written, and for every range that was read. The commit therefore succeeds only if all of these
+//! are unchanged.
 //!
 //! A read-only transaction only needs a timestamp that covers everything acknowledged before it
 //! began. The read timestamp of the first row usually qualifies, and the transaction verifies this
@@ -14,33 +15,46 @@
 //! reads at a settled timestamp: one that covers the acknowledged writes of all cohorts. Such a run
 //! needs no verification and cannot conflict.
 
-use crate::batch::{Batch, Kind};
+mod claims;
+mod commit;
+mod enclosing;
+mod reads;
+mod writes;
+
+pub(crate) use claims::Claims;
+pub(crate) use enclosing::{Enclosing, check_outside};
+pub use reads::RangeRead;
+
+use crate::batch::{Kind, RangeOp};
 use crate::client::{Client, Inner, jitter};
 use crate::decoded::{Readers, rewrite};
-use crate::error::{Error, Refused};
+use crate::error::Error;
+use crate::ranges::after_key;
 use crate::rows::{Row, Table};
 use bytes::Bytes;
-use futures_util::{StreamExt as _, TryStreamExt as _, stream};
-use skein_model::locked;
-use skein_model::{TxClock, Value};
-use std::collections::BTreeMap;
+use claims::Footprint;
+use enclosing::CURRENT;
+use skein_model::{KeyRange, Patch, TxClock, Value, locked};
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 use tokio::time::{Instant, sleep_until};
+use writes::{Writes, needs_stored, visible};
 
 /// The backoff before the first retry. It doubles on each retry.
 const PAUSE_MIN: Duration = Duration::from_millis(4);
 /// The maximum backoff.
 const PAUSE_MAX: Duration = Duration::from_millis(250);
-
-/// The number of rows reread concurrently during validation.
-const LOOKS_AT_ONCE: usize = 16;
+/// No retry begins this close to the deadline, because its outcome could remain unknown.
+const RUN_TIME_MIN: Duration = Duration::from_secs(1);
+/// The first run that [claims] what the previous run has read.
+const FIRST_CLAIMING_RUN: u32 = 3;
 
 /// Transaction options.
 #[derive(Debug, Clone)]
 pub struct TransactionOptions {
-    /// The maximum number of runs, including the first; at least 1. A read-only transaction may
-    /// need one more run, which then succeeds.
+    /// The maximum number of runs, including the first; at least 1. By default, only the client's
+    /// deadline limits them. A read-only transaction may need one more run, which then succeeds.
     pub tries: u32,
     /// The approximate maximum age of cached rows used in the first run. Retries start from the
     /// current state. A read-write transaction is correct with any setting, because stale rows are
@@ -53,7 +67,7 @@ pub struct TransactionOptions {
 
 impl Default for TransactionOptions {
     fn default() -> TransactionOptions {
-        TransactionOptions { tries: 16, max_age: Duration::ZERO }
+        TransactionOptions { tries: u32::MAX, max_age: Duration::ZERO }
     }
 }
 
@@ -63,8 +77,12 @@ pub struct Transaction {
     run: Arc<Run>,
 }
 
-struct Run {
+pub(crate) struct Run {
     client: Client,
+    /// The run in whose closure this one was started.
+    outer: Option<Arc<Run>>,
+    /// Orders the client's transactions by age.
+    ticket: u64,
     deadline: Instant,
     max_age: Duration,
     /// Whether to read at a settled timestamp, which covers the acknowledged writes of all cohorts.
@@ -82,7 +100,12 @@ struct State {
     /// The time span over which all rows read so far were valid; both ends are inclusive.
     span: Option<(TxClock, TxClock)>,
     reads: BTreeMap<Name, Row>,
-    writes: BTreeMap<Name, Kind>,
+    holds: BTreeSet<RangeOp>,
+    /// The hold for the read that has determined the snapshot, if that was a range.
+    first_hold: Option<RangeOp>,
+    /// The number of reads of stored rows.
+    requests: usize,
+    writes: Writes,
     /// Set if the snapshot is too old: a requested row's history is no longer retained, or a lock
     /// was acquired later.
     overtaken: bool,
@@ -100,56 +123,76 @@ impl State {
         self.span.is_some_and(|(from, to)| to < from)
     }
 
-    /// Whether this run was invalidated in a way that a retry may resolve.
-    fn is_overtaken(&self) -> bool {
-        self.overtaken || self.is_torn()
+    fn check_consistent(&self) -> Result<(), Overtaken> {
+        match self.span.filter(|_| self.is_torn()) {
+            Some((latest, _)) => Err(Overtaken::By(Error::Stale { latest })),
+            None => Ok(()),
+        }
     }
 
-    /// Merges a write with the earlier writes to its row, and keeps the preconditions of all.
-    fn write(&mut self, name: Name, kind: Kind) -> Result<(), Error> {
-        let kind = match (kind, self.decoded.get(&name)) {
+    fn check_running(&self) -> Result<(), Error> {
+        match self.done {
+            true => Err(Error::Invalid { what: "transaction", why: "already ended".to_owned() }),
+            false => Ok(()),
+        }
+    }
+
+    fn failed_to_read(&mut self, error: &Error) {
+        self.overtaken |= matches!(error, Error::HistoryGone(_));
+    }
+
+    fn snapshot(&self) -> Option<TxClock> {
+        self.span.map(|(_, to)| to)
+    }
+
+    /// Everything that the run has read.
+    fn footprint(&self) -> Footprint {
+        let row = |(table, key): &Name| (table.clone(), KeyRange { start: key.clone(), end: after_key(key) });
+        let ranges = self.holds.iter().map(|hold| (hold.table.clone(), hold.keys.clone()));
+        self.reads.keys().map(row).chain(ranges).collect()
+    }
+
+    /// A row that the run has written.
+    fn own_row(&self, value: Option<Value>) -> Row {
+        Row::new(value, TxClock::ZERO, self.snapshot().unwrap_or_default())
+    }
+
+    /// Prepares a row for the closure, so that it records the types as which it is decoded.
+    fn hand_out(&mut self, name: Name, mut row: Row) -> Row {
+        if let Some(value) = &row.value {
+            // A read of several rows omits the white space around a value.
+            let known =
+                self.decoded.remove(&name).filter(|it| it.0.bytes.trim_ascii() == value.bytes.trim_ascii());
+            let decoded = known.unwrap_or_else(|| (value.clone(), Readers::recording()));
+            row.readers = decoded.1.clone();
+            self.decoded.insert(name, decoded);
+        }
+        row
+    }
+
+    /// Buffers a write.
+    fn write(&mut self, name: Name, mut kind: Kind) -> Result<(), Error> {
+        match (&mut kind, self.decoded.get_mut(&name)) {
             (Kind::Update(value), Some((stored, readers))) => {
-                Kind::Update(rewrite(stored, value, &readers.list())?)
+                *value = rewrite(stored, value.clone(), &readers.list())?;
+            }
+            // A later put keeps the fields that its type lacks as the patch leaves them.
+            (Kind::Change(patch), Some((stored, _))) => {
+                if let Ok(patched) = writes::apply(&name, Some(&*stored), patch) {
+                    *stored = patched;
+                }
             }
             (Kind::Delete, _) => {
-                self.decoded.remove(&name);
-                Kind::Delete
-            }
-            (kind, _) => kind,
-        };
-        let kind = match (self.writes.get(&name), kind) {
-            (Some(Kind::Create(_) | Kind::Update(_)), Kind::Create(_)) => {
-                let (table, key) = (name.0.name(), name.1.escape_ascii());
-                return Err(Error::Collision(Refused {
-                    status: 409,
-                    kind: "collision".to_owned(),
-                    detail: format!("this transaction has already written row \"{key}\" of table {table}"),
-                    request_id: String::new(),
-                    writer: None,
-                }));
-            }
-            // A create followed by an update is still a create.
-            (Some(Kind::Create(_)), Kind::Update(value)) => Kind::Create(value),
-            // A delete followed by a create is an update, because the row may already exist.
-            (Some(Kind::Delete), Kind::Create(value)) => Kind::Update(value),
-            (Some(Kind::Create(_)), Kind::Delete) => {
-                // A create followed by a delete leaves nothing to write, but still requires that
-                // the row did not exist. If the row was absent when it was read, the commit checks
-                // that it is unchanged. If it existed, the create must fail.
-                let Some(row) = self.reads.get(&name) else {
+                if matches!(self.writes.of(&name), [Kind::Create(_)]) && !self.reads.contains_key(&name) {
                     let why = "a transaction cannot create and then delete the same row unless it reads the \
                                row first; read the row before you create it";
                     return Err(Error::Invalid { what: "transaction", why: why.to_owned() });
-                };
-                if row.value.is_none() {
-                    self.writes.remove(&name);
                 }
-                return Ok(());
+                self.decoded.remove(&name);
             }
-            (_, kind) => kind,
-        };
-        self.writes.insert(name, kind);
-        Ok(())
+            _ => {}
+        }
+        self.writes.push(name, kind)
     }
 }
 
@@ -165,9 +208,13 @@ impl Client {
         self.transaction_with(TransactionOptions::default(), body).await
     }
 
-    /// Runs `body` and commits its writes atomically, provided that none of the rows it read has
-    /// changed. Otherwise `body` is retried, so it should have no side effects other than reads and
-    /// writes through its argument.
+    /// Runs `body` and commits its writes atomically, provided that none of the rows and ranges it
+    /// read has changed. Otherwise `body` is retried, so it should have no side effects other than
+    /// reads and writes through its argument.
+    ///
+    /// In `body`, this client's [`get`](Client::get) and [`get_many`](Client::get_many) join the
+    /// transaction. Its other reads fail unless they name a timestamp, and so does a nested
+    /// transaction; see [`Client::outside_transaction`].
     ///
     /// The client's deadline applies to the whole transaction, including retries.
     ///
@@ -183,7 +230,10 @@ impl Client {
         R: Future<Output = Result<T, E>>,
         E: From<Error>,
     {
+        self.check_outside("transaction")?;
         let deadline = self.deadline();
+        let last_retry = deadline - RUN_TIME_MIN.min(deadline.saturating_duration_since(Instant::now()) / 10);
+        let (ticket, mut footprint) = (self.inner.next_number(), Footprint::new());
         let mut tries = options.tries.max(1);
         let mut pause = PAUSE_MIN;
         let (mut number, mut settled) = (0, false);
@@ -192,40 +242,45 @@ impl Client {
             let max_age = if number == 1 { options.max_age } else { Duration::ZERO };
             let run = Arc::new(Run {
                 client: self.clone(),
+                outer: enclosing::current(),
+                ticket,
                 deadline,
                 max_age,
                 settled,
                 state: Mutex::default(),
                 first: tokio::sync::Mutex::new(()),
             });
-            let came = body(Transaction { run: run.clone() }).await;
-            let value = match came {
-                Ok(value) => value,
-                Err(_) if number < tries && run.state().is_overtaken() => {
-                    self.pause_before_next_run(&mut pause, deadline, number).await?;
+            let claim = (FIRST_CLAIMING_RUN <= number).then(|| self.inner.claims.claim(ticket, footprint));
+            let running = CURRENT.sync_scope(run.clone(), || body(Transaction { run: run.clone() }));
+            let came = CURRENT.scope(run.clone(), running).await;
+            run.state().done = true;
+            let overtaken = match came {
+                Ok(value) => match run.commit().await {
+                    Ok(()) => return Ok(value),
+                    Err(overtaken) => Some(overtaken),
+                },
+                // After an inconsistent snapshot, the body's error is meaningless.
+                Err(_) if run.state().is_torn() => None,
+                Err(_) if number < tries && run.state().overtaken => None,
+                Err(error) => return Err(error),
+            };
+            drop(claim);
+            footprint = run.state().footprint();
+            match overtaken {
+                Some(Overtaken::Reading) => {
+                    tracing::debug!(number, "rows changed while a transaction was reading them");
+                    tries = tries.max(number.saturating_add(1));
+                    settled = true;
                     continue;
                 }
-                // The body saw an inconsistent snapshot, so its error is meaningless.
-                Err(_) if run.state().is_torn() => break,
-                Err(error) => {
-                    run.state().done = true;
-                    return Err(error);
-                }
-            };
-            match run.commit().await {
-                Ok(()) => return Ok(value),
-                Err(Overtaken::Reading) => {
-                    tracing::debug!(number, "rows changed while a transaction was reading them");
-                    tries = tries.max(number + 1);
-                    settled = true;
-                }
-                Err(Overtaken::By(error)) => {
+                Some(Overtaken::By(error)) => {
                     tracing::debug!(number, %error, "a transaction conflicted with another one");
-                    if number < tries {
-                        self.pause_before_next_run(&mut pause, deadline, number).await?;
-                    }
                 }
-                Err(Overtaken::Not(error)) => return Err(error.into()),
+                Some(Overtaken::Not(error)) => return Err(error.into()),
+                None => {}
+            }
+            if number < tries {
+                self.pause_before_next_run(&mut pause, last_retry, number).await?;
             }
         }
         Err(Error::Contention { tries }.into())
@@ -261,46 +316,15 @@ impl Transaction {
     /// transaction, `time` is zero.
     pub async fn get(&self, table: &Table, key: impl AsRef<[u8]>) -> Result<Row, Error> {
         let name = (table.clone(), Bytes::copy_from_slice(key.as_ref()));
-        let mut row = self.read(name.clone()).await?;
-        if let Some(value) = &row.value {
-            let mut state = self.run.state();
-            let known = state.decoded.remove(&name).filter(|it| it.0 == *value);
-            let decoded = known.unwrap_or_else(|| (value.clone(), Readers::recording()));
-            row.readers = decoded.1.clone();
-            state.decoded.insert(name, decoded);
-        }
-        Ok(row)
-    }
-
-    async fn read(&self, name: Name) -> Result<Row, Error> {
-        if let Some(row) = self.run.at_hand(&name)? {
-            return Ok(row);
-        }
-        // The first read determines the timestamp. Other reads wait only until it is known.
-        let first = self.run.first.lock().await;
-        if let Some(row) = self.run.at_hand(&name)? {
-            return Ok(row);
-        }
-        let span = self.run.state().span;
-        let Some((from, to)) = span else {
-            let row = self.run.begin(&name).await?;
-            return Ok(self.run.note(name, row, None));
+        self.run.state().check_running()?;
+        let kinds = self.run.state().writes.of(&name).to_vec();
+        let stored = if needs_stored(&kinds) { Some(self.run.stored(name.clone()).await?) } else { None };
+        let mut state = self.run.state();
+        let row = match stored {
+            Some(row) if kinds.is_empty() => row,
+            stored => state.own_row(visible(&name, stored.and_then(|row| row.value), &kinds)?),
         };
-        drop(first);
-        if let Some(row) = self.run.at_most_so_old(&name)
-            && from.max(row.known_from()) <= to.min(row.read_time)
-        {
-            return Ok(self.run.note(name, row, Some(to)));
-        }
-        match self.run.client.read(&name.0, &name.1, Some(to), self.run.deadline).await {
-            Ok(row) => Ok(self.run.note(name, row, Some(to))),
-            Err(error) => {
-                if let Error::HistoryGone(_) = error {
-                    self.invalidate();
-                }
-                Err(error)
-            }
-        }
+        Ok(state.hand_out(name, row))
     }
 
     /// Writes a row, if the transaction commits. If the transaction has decoded the row with
@@ -322,10 +346,36 @@ impl Transaction {
         self.write(table, key.as_ref(), Kind::Delete);
     }
 
+    /// Adds to an integer. A row without a value counts as 0. See [`Transaction::patch`].
+    pub fn add(&self, table: &Table, key: impl AsRef<[u8]>, by: i64) {
+        self.patch(table, key, Patch::Add { by, min: None, max: None, at: String::new(), create: false });
+    }
+
+    /// Applies a partial update to the value that the row has at commit time, so that other writes
+    /// to the row cause no conflict. If it cannot be applied, the transaction fails as
+    /// [`Client::patch`] does.
+    ///
+    /// The row does count as read if the transaction reads it, or combines updates that one
+    /// operation cannot express, such as additions to two fields.
+    pub fn patch(&self, table: &Table, key: impl AsRef<[u8]>, patch: Patch) {
+        self.write(table, key.as_ref(), Kind::Change(patch));
+    }
+
+    /// Deletes all rows that a range has at commit time, except those that the transaction writes
+    /// after this call.
+    pub fn delete_range(&self, table: &Table, keys: KeyRange) {
+        let allowed = self.run.check_ranges();
+        let mut state = self.run.state();
+        state.decoded.retain(|name, _| name.0 != *table || !keys.contains(&name.1));
+        if let Err(error) = allowed.and_then(|()| state.writes.delete_range(table, keys)) {
+            state.failure.get_or_insert(error);
+        }
+    }
+
     /// The latest timestamp at which all rows read so far were valid, or `None` before the first
     /// read.
     pub fn snapshot(&self) -> Option<TxClock> {
-        self.run.state().span.map(|(_, to)| to)
+        self.run.state().snapshot()
     }
 
     /// Marks the snapshot as too old, so that an error from the closure causes a retry.
@@ -346,20 +396,32 @@ impl Run {
         locked(&self.state)
     }
 
-    /// A row that this run has already written or read.
-    fn at_hand(&self, name: &Name) -> Result<Option<Row>, Error> {
-        let state = self.state();
-        if state.done {
-            return Err(Error::Invalid { what: "transaction", why: "already ended".to_owned() });
+    /// Reads a row as it is stored at the snapshot.
+    async fn stored(&self, name: Name) -> Result<Row, Error> {
+        let known = || self.state().reads.get(&name).cloned();
+        if let Some(row) = known() {
+            return Ok(row);
         }
-        let read_time = state.span.map_or(TxClock::ZERO, |(_, to)| to);
-        let own = |value: Option<Value>| Row::new(value, TxClock::ZERO, read_time);
-        Ok(match state.writes.get(name) {
-            Some(Kind::Create(value) | Kind::Update(value)) => Some(own(Some(value.clone()))),
-            Some(Kind::Delete) => Some(own(None)),
-            // Transactions use get and put, never partial updates.
-            Some(Kind::Hold | Kind::Change(_)) | None => state.reads.get(name).cloned(),
-        })
+        // The first read determines the timestamp. Other reads wait only until it is known.
+        let first = self.first.lock().await;
+        if let Some(row) = known() {
+            return Ok(row);
+        }
+        self.state().requests += 1;
+        let span = self.state().span;
+        let Some((from, to)) = span else {
+            let row = self.begin(&name).await?;
+            return Ok(self.note(name, row, None));
+        };
+        drop(first);
+        if let Some(row) = self.at_most_so_old(&name)
+            && from.max(row.known_from()) <= to.min(row.read_time)
+        {
+            return Ok(self.note(name, row, Some(to)));
+        }
+        let row = self.client.read(&name.0, &name.1, Some(to), self.deadline).await;
+        let row = row.inspect_err(|error| self.state().failed_to_read(error))?;
+        Ok(self.note(name, row, Some(to)))
     }
 
     /// The cached row, if it is recent enough for this run.
@@ -380,7 +442,7 @@ impl Run {
         }
         let (table, key) = name;
         if self.settled {
-            let time = self.client.settle(table, TxClock::ZERO, self.deadline).await?;
+            let time = self.client.settle(table, None, TxClock::ZERO, self.deadline).await?;
             return self.client.read(table, key, Some(time), self.deadline).await;
         }
         let inner = &self.client.inner;
@@ -410,79 +472,6 @@ impl Run {
         state.reads.insert(name, row.clone());
         row
     }
-
-    /// Validates a read-only run by checking that every row it read is still current.
-    ///
-    /// All rows were read at one timestamp, taken from the first row's cohort. Another cohort's
-    /// clock may be ahead, so writes that it acknowledged before this run began may be missing. If
-    /// every row is unchanged in a second pass, all rows were in that state at the moment between
-    /// the two passes.
-    async fn look_again(&self, reads: BTreeMap<Name, Row>) -> Result<(), Overtaken> {
-        // This check is necessary even if all rows seem to be in one cohort. The topology may be
-        // out of date, and a split leaves two cohorts with two clocks.
-        if self.settled || !self.max_age.is_zero() || reads.len() < 2 {
-            return Ok(());
-        }
-        let looks = reads.into_iter().map(|((table, key), row)| {
-            let (client, deadline) = (self.client.clone(), self.deadline);
-            async move {
-                let now = client.read(&table, &key, None, deadline).await.map_err(Overtaken::Not)?;
-                // Check for a deletion separately, because a tombstone that has been discarded
-                // leaves no timestamp to compare.
-                let is_gone = row.value.is_some() && now.value.is_none();
-                if row.time < now.time || is_gone { Err(Overtaken::Reading) } else { Ok(()) }
-            }
-        });
-        stream::iter(looks)
-            .buffer_unordered(LOOKS_AT_ONCE)
-            .try_for_each(|()| std::future::ready(Ok(())))
-            .await
-    }
-
-    async fn commit(&self) -> Result<(), Overtaken> {
-        let only_read = {
-            let mut state = self.state();
-            state.done = true;
-            if let Some((latest, _)) = state.span.filter(|_| state.is_torn()) {
-                return Err(Overtaken::By(Error::Stale { latest }));
-            }
-            if let Some(error) = state.failure.take() {
-                return Err(Overtaken::Not(error));
-            }
-            state.writes.is_empty().then(|| std::mem::take(&mut state.reads))
-        };
-        if let Some(reads) = only_read {
-            return self.look_again(reads).await;
-        }
-        let (batch, read) = {
-            let state = self.state();
-            let mut batch = Batch::new();
-            if let Some((_, to)) = state.span {
-                batch = batch.unchanged_since(to);
-            }
-            // Whether the transaction read every row that it is creating and found it absent. If
-            // so, any such row that now exists was written concurrently.
-            let mut read = true;
-            for ((table, key), kind) in &state.writes {
-                let absent =
-                    state.reads.get(&(table.clone(), key.clone())).is_some_and(|row| row.value.is_none());
-                read &= absent || !matches!(kind, Kind::Create(_));
-                batch = batch.op(table, key, kind.clone());
-            }
-            for (table, key) in state.reads.keys() {
-                if !state.writes.contains_key(&(table.clone(), key.clone())) {
-                    batch = batch.hold(table, key);
-                }
-            }
-            (batch, read)
-        };
-        match self.client.commit_by(&batch, self.deadline).await {
-            Ok(_) => Ok(()),
-            Err(error @ Error::Stale { .. }) => Err(Overtaken::By(error)),
-            Err(error @ Error::Collision(_)) if read => Err(Overtaken::By(error)),
-            Err(error) => Err(Overtaken::Not(error)),
-        }
-    }
 }
 
 #[cfg(test)]
@@ -492,40 +481,6 @@ mod tests {
 
     fn name() -> Name {
         (Table::id(1), Bytes::from_static(b"k"))
-    }
-
-    /// The row after an operation, or `None` if its precondition fails.
-    fn apply(row: Option<Value>, kind: &Kind) -> Option<Option<Value>> {
-        match kind {
-            Kind::Create(_) if row.is_some() => None,
-            Kind::Create(value) | Kind::Update(value) => Some(Some(value.clone())),
-            _ => Some(None),
-        }
-    }
-
-    #[test]
-    fn merged_writes_have_the_effect_of_their_sequence() {
-        for (length, code) in (1..=4).flat_map(|length| (0..3u32.pow(length)).map(move |it| (length, it))) {
-            let kinds = Vec::from_iter((0..length).map(|at| match code / 3u32.pow(at) % 3 {
-                0 => Kind::Create(json(&at).unwrap()),
-                1 => Kind::Update(json(&at).unwrap()),
-                _ => Kind::Delete,
-            }));
-            for (exists, is_read) in [(false, false), (false, true), (true, false), (true, true)] {
-                let (stored, mut state) = (exists.then(|| json("old").unwrap()), State::default());
-                state
-                    .reads
-                    .extend(is_read.then(|| (name(), Row::new(stored.clone(), TxClock(1), TxClock(2)))));
-                let merged = match kinds.iter().try_for_each(|kind| state.write(name(), kind.clone())) {
-                    Ok(()) => {
-                        state.writes.get(&name()).map_or(Some(stored.clone()), |it| apply(stored.clone(), it))
-                    }
-                    Err(Error::Invalid { .. }) if !is_read => continue,
-                    Err(_) => None,
-                };
-                assert_eq!(merged, kinds.iter().try_fold(stored, apply), "{kinds:?} {exists} {is_read}");
-            }
-        }
     }
 
     #[test]
@@ -541,7 +496,7 @@ mod tests {
         state.decoded.insert(name(), (stored, row.readers.clone()));
         let next = Counter { n: row.json::<Counter>().unwrap().unwrap().n + 1 };
         state.write(name(), Kind::Update(json(&next).unwrap())).unwrap();
-        assert_eq!(apply(None, &state.writes[&name()]), Some(Some(expected.clone())));
+        assert_eq!(visible(&name(), None, state.writes.of(&name())).unwrap(), Some(expected.clone()));
         assert_eq!(row.updated(&next).unwrap(), expected);
     }
 }

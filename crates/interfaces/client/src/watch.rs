@@ -4,9 +4,10 @@
 use crate::client::{Client, Inner, jitter};
 use crate::error::Error;
 use crate::pool::Call;
+use crate::ranges::{check_keys, key_parameters};
 use crate::response::{HttpResponse, Verdict};
-use crate::routed_request::{RowScope, error_of};
-use crate::rows::{Table, check_key, encode};
+use crate::routed_request::error_of;
+use crate::rows::{Table, encode};
 use crate::scan::{ScannedRow, parse};
 use bytes::{Buf as _, Bytes, BytesMut};
 use futures_util::FutureExt;
@@ -14,7 +15,7 @@ use futures_util::Stream;
 use http::Method;
 use http_body_util::{BodyExt as _, Limited};
 use serde::Deserialize;
-use skein_model::{Pick, TxClock};
+use skein_model::{KeyRange, Pick, TxClock};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -43,6 +44,14 @@ pub struct WatchOptions {
     pub since: Option<TxClock>,
 }
 
+impl WatchOptions {
+    /// The changes to all rows whose keys begin with these bytes.
+    pub fn prefix(prefix: impl AsRef<[u8]>) -> WatchOptions {
+        let KeyRange { start, end } = KeyRange::of_prefix(prefix.as_ref());
+        WatchOptions { start, end, since: None }
+    }
+}
+
 /// All changes between two timestamps. Transactions are never split.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Changes {
@@ -67,18 +76,17 @@ impl Client {
     /// the cell or, if the table no longer retains all changes since the given timestamp,
     /// [`Error::HistoryGone`].
     pub async fn watch(&self, table: &Table, options: WatchOptions) -> Result<Watch, Error> {
-        check_key(&options.start)?;
-        options.end.as_deref().map_or(Ok(()), check_key)?;
+        self.check_outside("watch")?;
+        let keys = KeyRange { start: options.start, end: options.end };
+        check_keys(&keys)?;
         let since = match options.since {
             Some(since) => since,
-            None => self.settle(table, TxClock::ZERO, self.deadline()).await?,
+            None => self.settle(table, Some(&keys), TxClock::ZERO, self.deadline()).await?,
         };
         let (sender, changes) = mpsc::channel(1);
-        let mut path = format!("{}?watch&key={}", table.path()?, encode(&options.start));
-        if let Some(end) = &options.end {
-            path += &format!("&end={}", encode(end));
-        }
-        let task = WatchTask { inner: self.inner.clone(), path, since, is_bound: false, sender };
+        let path = format!("{}?watch&{}", table.path()?, key_parameters(&keys));
+        let (inner, table) = (self.inner.clone(), table.clone());
+        let task = WatchTask { inner, table, keys, path, since, is_bound: false, sender };
         let mut tasks = JoinSet::new();
         tasks.spawn(task.run().boxed());
         Ok(Watch { changes, _task: tasks })
@@ -103,6 +111,8 @@ impl Stream for Watch {
 
 struct WatchTask {
     inner: Arc<Inner>,
+    table: Table,
+    keys: KeyRange,
     path: String,
     since: TxClock,
     /// Whether `path` includes the table ID, which prevents the watch from resuming on a different
@@ -133,7 +143,7 @@ impl WatchTask {
     async fn run(mut self) {
         let number = self.inner.next_number();
         for tried in 0.. {
-            let order = self.inner.addresses(RowScope::Anywhere);
+            let order = self.inner.addresses(self.inner.scope_of_range(&self.table, &self.keys));
             let Some(address) = order.get(tried % order.len().max(1)) else {
                 sleep(PAUSE).await;
                 continue;

@@ -2,6 +2,7 @@
 //! unreachable contact peers.
 
 mod features;
+mod ranges;
 mod tools;
 
 use crate::support::peers::{FIRST, Ground, Peer, SECOND, THIRD, settled, wait_for_atlas};

@@ -50,6 +50,10 @@ impl CellContext {
         self.cell != 0 && self.failover != Failover::Never
     }
 
+    pub(crate) fn may_fail_over(&self) -> bool {
+        self.failover != Failover::Never
+    }
+
     /// The time at which the request gives up on this cell.
     fn leaves(&self, after: Duration, deadline: Instant) -> Instant {
         if self.failover == Failover::Never { deadline } else { deadline.min(Instant::now() + after) }

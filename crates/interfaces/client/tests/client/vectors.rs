@@ -226,7 +226,7 @@ async fn call(client: &Client, call: &Json, result: &mut Json) -> Result<(), Err
         }
         "outcome" => result["time"] = json!(client.tx_status(&id(&call["id"])).await?.map(|time| time.0)),
         "transact" => {
-            let tries = u32::try_from(call["tries"].as_u64().unwrap_or(16)).unwrap();
+            let tries = u32::try_from(call["tries"].as_u64().unwrap_or(u32::MAX.into())).unwrap();
             let options = TransactionOptions { tries, ..TransactionOptions::default() };
             let mut runs = 0;
             let values = client.transaction_with(options, |tx| {

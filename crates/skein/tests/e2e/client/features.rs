@@ -52,6 +52,7 @@ fn tables_and_indexes_are_created_and_dropped_but_never_altered() {
         let options = |ttl: &str, exist_ok| TableOptions {
             indexes: vec![Index::unique("email", "/email")],
             ttl: Some(ttl.into()),
+            partition: None,
             retain: Some("1w".into()),
             exist_ok,
         };
@@ -159,7 +160,7 @@ fn locks_exclude_each_other_and_fence_transactions() {
         let late = client.transaction(async |tx| {
             second.guard(&tx).await?;
             tx.put(&locks, "result", json(&1)?);
-            while client.get(&locks, "k").await?.value.is_some() {
+            while client.outside_transaction().get(&locks, "k").await?.value.is_some() {
                 assert!(client.seen().0 < second.token().0 + 60_000_000, "the lock did not expire");
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }

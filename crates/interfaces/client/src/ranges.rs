@@ -1,0 +1,161 @@
+//! Requests that concern a range of rows: one page of it, its count, and its deletion.
+
+use crate::client::{Client, Inner};
+use crate::error::Error;
+use crate::pool::Call;
+use crate::response::HttpResponse;
+use crate::routed_request::{RoutedRequest, RowScope, error_of};
+use crate::rows::{Table, Written, check_key, encode, unusable};
+use crate::scan::{self, ScannedRow};
+use bytes::Bytes;
+use http::Method;
+use serde::Deserialize;
+use serde_json::value::RawValue;
+use skein_model::key_range::after_prefix;
+use skein_model::limits::KEY_BYTES_MAX;
+use skein_model::{KeyRange, Pick, Slice, TxClock};
+use tokio::time::Instant;
+
+/// The result of [`Client::delete_range`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct RangeDeleted {
+    /// The write.
+    pub written: Written,
+    /// The number of deleted rows. `None` if there were more than 1,000, or if the server could not
+    /// count them.
+    pub rows: Option<u64>,
+}
+
+/// A page of a scan or of an index query.
+pub(crate) struct Page {
+    pub(crate) rows: Vec<ScannedRow>,
+    pub(crate) time: TxClock,
+    /// The parameters of the next page, without a limit.
+    pub(crate) next: Option<String>,
+    /// The `Page-End` header.
+    pub(crate) end: Option<String>,
+}
+
+pub(crate) fn check_keys(keys: &KeyRange) -> Result<(), Error> {
+    check_key(&keys.start)?;
+    keys.end.as_deref().map_or(Ok(()), check_key)
+}
+
+/// The HTTP parameters that select a range.
+pub(crate) fn key_parameters(keys: &KeyRange) -> String {
+    match &keys.end {
+        Some(end) => format!("key={}&end={}", encode(&keys.start), encode(end)),
+        None => format!("key={}", encode(&keys.start)),
+    }
+}
+
+/// The first possible key after this one.
+pub(crate) fn after_key(key: &[u8]) -> Option<Bytes> {
+    if key.len() < KEY_BYTES_MAX { Some([key, b"\0"].concat().into()) } else { after_prefix(key) }
+}
+
+impl Inner {
+    /// The routing scope of a range: that of its first row if it is within a partition.
+    pub(crate) fn scope_of_range<'a>(&self, table: &Table, keys: &'a KeyRange) -> RowScope<'a> {
+        match self.scope_of(table, &keys.start) {
+            scope @ RowScope::Row(Some(id), _)
+                if Slice::of_range(id, &keys.start, keys.end.as_deref()) != Slice::ALL =>
+            {
+                scope
+            }
+            _ => RowScope::Anywhere,
+        }
+    }
+}
+
+impl Client {
+    /// Deletes all rows of a range at one timestamp, however many there are. For the rows with a
+    /// prefix, pass [`KeyRange::of_prefix`].
+    pub async fn delete_range(&self, table: &Table, keys: KeyRange) -> Result<RangeDeleted, Error> {
+        #[derive(Deserialize)]
+        struct Deleted {
+            rows: Option<u64>,
+        }
+        check_keys(&keys)?;
+        let call = Call::new(Method::DELETE, format!("{}?prefix=&{}", table.path()?, key_parameters(&keys)));
+        let scope = self.inner.scope_of_range(table, &keys);
+        let (written, body) = self.send_write(call, &[], scope, None, self.deadline()).await?;
+        Ok(RangeDeleted {
+            written,
+            rows: serde_json::from_slice::<Deleted>(&body).ok().and_then(|it| it.rows),
+        })
+    }
+
+    /// Rejects a range operation that could move to another cell. A group client tracks its writes
+    /// row by row, so it could not guarantee that it reads them.
+    pub(crate) fn check_one_cell(&self) -> Result<(), Error> {
+        if self.context.as_ref().is_some_and(|it| it.may_fail_over()) {
+            let why = "cannot fail over between cells; use the writer's client, from `GroupClient::cell`";
+            return Err(Error::Invalid { what: "range operation", why: why.to_owned() });
+        }
+        Ok(())
+    }
+
+    /// Reads a page with at most `limit` rows, all of which are within `keys`.
+    pub(crate) async fn page(
+        &self,
+        table: &Table,
+        keys: &KeyRange,
+        parameters: &str,
+        limit: usize,
+        deadline: Instant,
+    ) -> Result<Page, Error> {
+        let (response, time) =
+            self.read_range(table, keys, &format!("{parameters}&limit={limit}"), deadline).await?;
+        let rows: Vec<&RawValue> = serde_json::from_slice(&response.body)
+            .map_err(|why| unusable(&format!("the body is not a list of rows: {why}")))?;
+        let rows =
+            rows.iter().map(|row| scan::parse(&response.body.slice_ref(row.get().as_bytes()), Pick::Latest));
+        let next = response.header("link").and_then(|link| Some(link.split_once('?')?.1.split_once('>')?.0));
+        Ok(Page {
+            rows: rows.collect::<Result<_, _>>().map_err(|why| unusable(&why))?,
+            time,
+            next: next
+                .map(|it| Vec::from_iter(it.split('&').filter(|it| !it.starts_with("limit="))).join("&")),
+            end: response.header("page-end").map(str::to_owned),
+        })
+    }
+
+    /// Counts the rows of a range, and also returns the read timestamp. `more` has further
+    /// parameters, each after an ampersand.
+    pub(crate) async fn count_rows(
+        &self,
+        table: &Table,
+        keys: &KeyRange,
+        more: &str,
+        deadline: Instant,
+    ) -> Result<(u64, TxClock), Error> {
+        #[derive(Deserialize)]
+        struct Counted {
+            count: u64,
+        }
+        let parameters = format!("count&{}{more}", key_parameters(keys));
+        let (response, time) = self.read_range(table, keys, &parameters, deadline).await?;
+        let counted: Counted = serde_json::from_slice(&response.body)
+            .map_err(|why| unusable(&format!("the body is not a count: {why}")))?;
+        Ok((counted.count, time))
+    }
+
+    /// Returns a successful response and its read timestamp.
+    pub(crate) async fn read_range(
+        &self,
+        table: &Table,
+        keys: &KeyRange,
+        parameters: &str,
+        deadline: Instant,
+    ) -> Result<(HttpResponse, TxClock), Error> {
+        let call = Call::new(Method::GET, format!("{}?{parameters}", table.path()?));
+        let request = RoutedRequest::question(call, self.inner.scope_of_range(table, keys), deadline);
+        let response = self.inner.run(&request).await?;
+        match (response.status, response.clock("read-txclock")) {
+            (200, Some(time)) => Ok((response, time)),
+            (200, None) => Err(unusable("Read-TxClock is missing")),
+            _ => Err(error_of(&response, None)),
+        }
+    }
+}

@@ -1,0 +1,59 @@
+//! Prevents starvation among one client's transactions, by giving the oldest priority (after
+//! Rosenkrantz et al., "System Level Concurrency Control for Distributed Database Systems", 1978).
+//!
+//! A transaction that has failed repeatedly claims what it last read, and younger transactions wait
+//! before they commit writes to that. Correctness does not depend on it.
+
+use crate::rows::Table;
+use skein_model::{KeyRange, locked};
+use std::collections::BTreeMap;
+use std::sync::Mutex;
+use tokio::sync::Notify;
+use tokio::time::{Instant, timeout_at};
+
+/// Ranges of rows.
+pub(super) type Footprint = Vec<(Table, KeyRange)>;
+
+#[derive(Default)]
+pub(crate) struct Claims {
+    /// Keyed by ticket. An older transaction has a lower one.
+    claimed: Mutex<BTreeMap<u64, Footprint>>,
+    released: Notify,
+}
+
+/// Releases a claim when it is dropped.
+pub(super) struct Claim<'a>(&'a Claims, u64);
+
+impl Drop for Claim<'_> {
+    fn drop(&mut self) {
+        locked(&self.0.claimed).remove(&self.1);
+        self.0.released.notify_waiters();
+    }
+}
+
+impl Claims {
+    pub(super) fn claim(&self, ticket: u64, read: Footprint) -> Claim<'_> {
+        locked(&self.claimed).insert(ticket, read);
+        Claim(self, ticket)
+    }
+
+    /// Waits until no older transaction claims a range for which `is_written` holds, but not beyond
+    /// `until`, because its closure may be waiting for this transaction.
+    pub(super) async fn give_way(
+        &self,
+        ticket: u64,
+        until: Instant,
+        is_written: impl Fn(&Table, &KeyRange) -> bool,
+    ) {
+        loop {
+            let released = self.released.notified();
+            let is_claimed = |claimed: &BTreeMap<u64, Footprint>| {
+                claimed.range(..ticket).flat_map(|it| it.1).any(|(table, keys)| is_written(table, keys))
+            };
+            let must_wait = is_claimed(&locked(&self.claimed));
+            if !must_wait || timeout_at(until, released).await.is_err() {
+                return;
+            }
+        }
+    }
+}

@@ -1,0 +1,192 @@
+//! The end of a run: a batch if it has written anything, and otherwise a validation of its reads.
+
+use super::writes::resolve;
+use super::{Name, Overtaken, Run, State};
+use crate::batch::{Batch, Kind, RangeKind, RangeOp};
+use crate::error::Error;
+use crate::ranges::key_parameters;
+use crate::rows::{Row, Table};
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use skein_model::{KeyRange, TxClock};
+use std::collections::{BTreeMap, BTreeSet};
+use tokio::time::Instant;
+
+/// The number of rows reread concurrently during validation.
+const LOOKS_AT_ONCE: usize = 16;
+/// The number of range operations that the server accepts in a batch.
+const RANGES_MAX: usize = 256;
+
+impl State {
+    /// The batch that commits the run, or `None` if it would write nothing. The rows whose writes
+    /// [need evaluation](super::writes::Writes::needs_evaluation) must have been read.
+    fn batch(&self) -> Result<Option<Batch>, Error> {
+        let mut ops = BTreeMap::new();
+        for (name, kinds) in &self.writes.rows {
+            let kind = match self.writes.needs_evaluation(name) {
+                true => resolve(name, self.reads[name].value.as_ref(), kinds)?,
+                false => kinds.first().cloned(),
+            };
+            ops.extend(kind.map(|kind| (name, kind)));
+        }
+        if ops.is_empty() && self.writes.deleted.is_empty() {
+            return Ok(None);
+        }
+        // The batch's own condition would also apply to patches and deletions that read nothing.
+        let is_patch = |kind: &Kind| matches!(kind, Kind::Change(_));
+        let is_selective = !self.writes.deleted.is_empty() || ops.values().any(is_patch);
+        let condition = self.snapshot().filter(|_| is_selective);
+        let mut batch = Batch::new();
+        if let Some(snapshot) = self.snapshot().filter(|_| !is_selective) {
+            batch = batch.unchanged_since(snapshot);
+        }
+        for hold in self.holds_within(RANGES_MAX.saturating_sub(self.writes.deleted.len())) {
+            batch = batch.range(hold, condition);
+        }
+        for (table, keys) in &self.writes.deleted {
+            batch = batch.delete_range(table, keys.clone());
+        }
+        let held = self.reads.keys().filter(|name| !ops.contains_key(name)).map(|name| (name, Kind::Hold));
+        let held = Vec::from_iter(held);
+        // The server reports the first failure, and a conflict makes that of a patch meaningless.
+        let (patches, values): (Vec<_>, Vec<_>) = ops.into_iter().partition(|it| is_patch(&it.1));
+        for (name, kind) in values.into_iter().chain(held).chain(patches) {
+            let condition = match (self.reads.get(name), &kind) {
+                (None, _) | (Some(Row { value: None, .. }), Kind::Create(_)) => None,
+                // The batch's condition does not apply to a create.
+                (Some(_), Kind::Create(_)) => self.snapshot(),
+                (Some(_), _) => condition,
+            };
+            batch = batch.op_if(&name.0, &name.1, kind, condition);
+        }
+        Ok(Some(batch))
+    }
+
+    /// The range holds or, if there are more than `max`, one for each table that covers them.
+    fn holds_within(&self, max: usize) -> BTreeSet<RangeOp> {
+        if self.holds.len() <= max {
+            return self.holds.clone();
+        }
+        let mut hulls = BTreeMap::<&Table, KeyRange>::new();
+        for RangeOp { table, keys, .. } in &self.holds {
+            // The holds are sorted by their start.
+            let hull = hulls.entry(table).or_insert_with(|| keys.clone());
+            hull.end = hull.end.take().zip(keys.end.clone()).map(|(one, other)| one.max(other));
+        }
+        hulls
+            .into_iter()
+            .map(|(table, keys)| RangeOp { table: table.clone(), keys, kind: RangeKind::Hold })
+            .collect()
+    }
+
+    fn writes_into(&self, table: &Table, keys: &KeyRange) -> bool {
+        self.writes.deleted.iter().any(|(it, deleted)| it == table && deleted.overlaps(keys))
+            || !self.writes.within(table, keys).is_empty()
+    }
+}
+
+impl Run {
+    pub(super) async fn commit(&self) -> Result<(), Overtaken> {
+        let unevaluated = {
+            let mut state = self.state();
+            state.done = true;
+            state.check_consistent()?;
+            if let Some(error) = state.failure.take() {
+                return Err(Overtaken::Not(error));
+            }
+            state.writes.rows.keys().filter(|name| state.writes.needs_evaluation(name)).cloned().collect()
+        };
+        let may_be_stale = !self.max_age.is_zero();
+        let failed = |error| match may_be_stale || self.state().overtaken {
+            true => Overtaken::By(error),
+            false => Overtaken::Not(error),
+        };
+        self.load(unevaluated).await.map_err(failed)?;
+        self.state().check_consistent()?;
+        let batch = self.state().batch();
+        let Some(batch) = batch.map_err(failed)? else { return self.look_again().await };
+        let now = Instant::now();
+        let until = now + self.deadline.saturating_duration_since(now) / 2;
+        let is_written = |table: &Table, keys: &KeyRange| self.state().writes_into(table, keys);
+        self.client.inner.claims.give_way(self.ticket, until, is_written).await;
+        match self.client.commit_by(&batch, self.deadline).await {
+            Ok(_) => Ok(()),
+            Err(error @ Error::Stale { .. }) => Err(Overtaken::By(error)),
+            Err(error @ Error::Collision(_)) => match self.has_lost_a_race().await {
+                Ok(true) => Err(Overtaken::By(error)),
+                Ok(false) => Err(Overtaken::Not(error)),
+                Err(unread) => Err(Overtaken::Not(unread)),
+            },
+            Err(error) => Err(Overtaken::Not(error)),
+        }
+    }
+
+    /// Whether a collision is a conflict: the run has read that its new rows are missing, or has
+    /// read a range at a time when they were.
+    async fn has_lost_a_race(&self) -> Result<bool, Error> {
+        let (created, has_ranges) = {
+            let state = self.state();
+            let created =
+                state.writes.rows.iter().filter(|(_, kinds)| matches!(kinds[..], [Kind::Create(_)]));
+            (created.map(|(name, _)| name.clone()).collect::<Vec<Name>>(), !state.holds.is_empty())
+        };
+        if has_ranges {
+            self.load(created.clone()).await?;
+        }
+        let state = self.state();
+        Ok(created.iter().all(|name| state.reads.get(name).is_some_and(|row| row.value.is_none())))
+    }
+
+    /// Validates a read-only run by checking that everything that it read is still current.
+    ///
+    /// All rows were read at one timestamp, taken from the cohorts of the first read. Another
+    /// cohort's clock may be ahead, so writes that it acknowledged before this run began may be
+    /// missing. If every row is unchanged in a second pass, none is missing.
+    async fn look_again(&self) -> Result<(), Overtaken> {
+        let (reads, holds, snapshot) = {
+            let state = self.state();
+            // This check is necessary even if all rows seem to be in one cohort. The topology may
+            // be out of date, and a split leaves two cohorts with two clocks.
+            if self.settled || !self.max_age.is_zero() || state.requests < 2 {
+                return Ok(());
+            }
+            let later = state.holds.iter().filter(|hold| state.first_hold.as_ref() != Some(hold));
+            (state.reads.clone(), Vec::from_iter(later.cloned()), state.snapshot().unwrap_or_default())
+        };
+        for hold in holds {
+            if !self.is_unchanged(&hold, snapshot).await {
+                return Err(Overtaken::Reading);
+            }
+        }
+        let looks = reads.into_iter().map(|((table, key), row)| {
+            let (client, deadline) = (self.client.clone(), self.deadline);
+            async move {
+                // Only a read of several rows can return a large value, without its content.
+                let now = match row.value.as_ref().and_then(|value| value.large_size()) {
+                    Some(_) => return Err(Overtaken::Reading),
+                    None => client.read(&table, &key, None, deadline).await.map_err(Overtaken::Not)?,
+                };
+                // Check for a deletion separately, because a tombstone that has been discarded
+                // leaves no timestamp to compare.
+                let is_gone = row.value.is_some() && now.value.is_none();
+                let is_newer = row.time < now.time && (now.value.is_some() || row.read_time < now.time);
+                if is_newer || is_gone { Err(Overtaken::Reading) } else { Ok(()) }
+            }
+        });
+        stream::iter(looks)
+            .buffer_unordered(LOOKS_AT_ONCE)
+            .try_for_each(|()| std::future::ready(Ok(())))
+            .await
+    }
+
+    /// Whether a range is known to have no version after the snapshot. For an index, that would
+    /// take a scan of all rows.
+    async fn is_unchanged(&self, RangeOp { table, keys, kind }: &RangeOp, snapshot: TxClock) -> bool {
+        let parameters = format!("scan&{}&pick=between&since={snapshot}&clip=0", key_parameters(keys));
+        *kind == RangeKind::Hold
+            && self
+                .client
+                .page(table, keys, &parameters, 1, self.deadline)
+                .await
+                .is_ok_and(|it| it.rows.is_empty())
+    }
+}

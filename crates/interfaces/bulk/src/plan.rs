@@ -63,6 +63,7 @@ impl Batch {
 #[derive(Debug)]
 pub struct Planner {
     table: TableId,
+    cohorts: usize,
     /// Number of closed batches per lane.
     closed: Vec<u64>,
     /// The open batches. The length is a common multiple of the lane and cohort counts, so that
@@ -94,6 +95,7 @@ impl Planner {
         let open = lanes * (cohorts >> lanes.trailing_zeros().min(cohorts.trailing_zeros()));
         Planner {
             table: deal.table,
+            cohorts,
             closed: vec![0; lanes],
             open: (0..open).map(|_| Open::default()).collect(),
             rows_max: deal.batch.max(1) as usize,
@@ -102,9 +104,17 @@ impl Planner {
         }
     }
 
+    /// The position of the open batch for a key. The rows of a partition share a hash, but should
+    /// still use all of their cohort's lanes, because an export lists them together.
+    fn position(&self, key: &[u8]) -> usize {
+        let hash = row_hash(self.table, key) as usize;
+        let spread = if self.table.separator().is_some() { row_hash(TableId(0), key) as usize } else { hash };
+        (spread - spread % self.cohorts + hash % self.cohorts) % self.open.len()
+    }
+
     /// Adds a row. If the row does not fit in its open batch, closes and returns that batch.
     pub fn push(&mut self, row: Row) -> Option<Batch> {
-        let at = row_hash(self.table, &row.key) as usize % self.open.len();
+        let at = self.position(&row.key);
         let bytes = size(&row);
         let open = &mut self.open[at];
         let full =
@@ -122,7 +132,7 @@ impl Planner {
     /// Adds a row that cannot share a batch. Closes the open batch that would have taken it, and
     /// returns that batch, if any, and then the row's own.
     pub fn push_alone(&mut self, row: Row) -> (Option<Batch>, Batch) {
-        let at = row_hash(self.table, &row.key) as usize % self.open.len();
+        let at = self.position(&row.key);
         let earlier = self.close(at);
         self.push(row);
         (earlier, self.close(at).expect("the batch has a row"))
@@ -194,6 +204,20 @@ mod tests {
         let mut planner = Planner::new(deal, SeenKeys::new(1));
         let closed = Vec::from_iter(keys.iter().enumerate().filter_map(|(i, key)| planner.push(row(key, i))));
         [closed, planner.finish()].concat()
+    }
+
+    #[test]
+    fn a_partition_stays_in_its_cohort_and_uses_several_lanes() {
+        let deal = Deal { table: TableId::partitioned(b'/', 0).unwrap(), ..deal(8, 2, 500) };
+        let batches = plan(deal, &Vec::from_iter((0..400).map(|n| format!("{}/{n}", n % 5))));
+        for batch in &batches {
+            let home = RunId(1).transaction(deal, batch, None, 0).anchor() % 2;
+            assert!(batch.rows.iter().all(|row| row_hash(deal.table, &row.key) % 2 == home));
+        }
+        assert_eq!(
+            batches.iter().filter(|it| it.rows.iter().any(|row| row.key.starts_with(b"0/"))).count(),
+            4
+        );
     }
 
     proptest! {

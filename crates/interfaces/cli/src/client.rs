@@ -332,9 +332,11 @@ impl Connection {
     }
 }
 
-/// Percent-encodes a string for use as a single path segment.
-pub fn path_segment(text: &str) -> String {
-    text.bytes()
+/// Percent-encodes text or bytes for use as a single path segment or as a parameter's value.
+pub fn path_segment(text: &(impl AsRef<[u8]> + ?Sized)) -> String {
+    text.as_ref()
+        .iter()
+        .copied()
         .map(|byte| match byte {
             b'A'..=b'Z' | b'a'..=b'z' | b'0'..=b'9' | b'-' | b'.' | b'_' | b'~' => {
                 char::from(byte).to_string()

@@ -56,6 +56,9 @@ pub async fn run(args: ExportArgs) -> Result<Exit, CliError> {
             .next("omit --values-only, or add --format jsonl"));
     }
     let mut path = format!("/table/{}?pick=latest", path_segment(&args.table));
+    if let Some(prefix) = &args.prefix {
+        path.push_str(&format!("&prefix={}", path_segment(prefix.as_encoded_bytes())));
+    }
     if let Some(until) = args.until {
         path.push_str(&format!("&until={until}"));
     }

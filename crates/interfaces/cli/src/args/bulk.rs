@@ -6,6 +6,7 @@ use clap::Args;
 use skein_bulk::export::ExportFormat;
 use skein_bulk::options::ReadOptions;
 use skein_model::{TableId, TxClock};
+use std::ffi::OsString;
 use std::path::PathBuf;
 
 /// The examples and notes in `skein import --help`.
@@ -32,6 +33,7 @@ Examples:
   skein export fruit > fruit.jsonl
   skein export fruit --at 2026-01-31T12:00:00Z --out then.jsonl
   skein export fruit --out fruit.parquet
+  skein export tickets --prefix acme/ --out acme.csv
 
 Each line is {\"key\":…,\"time\":…,\"value\":…}. A row with a TTL also has \"expires\", in microseconds,
 and \"idle\" if its TTL is sliding. CSV and Parquet have a column for each field, and need room in
@@ -79,6 +81,9 @@ pub struct ImportArgs {
 pub struct ExportArgs {
     /// Table to export: a name from the schema, or an ID such as 0x1
     pub table: String,
+    /// Export only rows whose keys begin with this prefix
+    #[arg(long)]
+    pub prefix: Option<OsString>,
     /// Export the table as of this timestamp, such as '5m ago' or 2026-01-31T12:00 (UTC)
     /// [default: now]
     #[arg(long = "at", value_name = "TIMESTAMP", value_parser = parse_time)]

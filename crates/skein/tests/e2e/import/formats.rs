@@ -48,6 +48,23 @@ fn an_export_in_any_format_comes_back_with_its_types_and_ttls() {
 }
 
 #[test]
+fn export_and_import_convert_to_and_from_a_partitioned_table() {
+    let root = tempfile::tempdir().unwrap();
+    let (server, out) = (Server::solo(&root.path().join("data")), root.path().join("out.jsonl"));
+    for key in ["a%261/x", "a%261/y", "b/x", "c"] {
+        put(&server.http, &format!("/table/0x1?key={key}"), "1");
+    }
+    assert!(http(&server.admin, "PUT", "/admin/tables/parts", &[], r#"{"partition":"/"}"#).status < 300);
+    exits(0, &server, &["export", "0x1", "--out", text(&out)]);
+    exits(0, &server, &["import", "parts", "--create-table", text(&out)]);
+    assert_eq!(rows(&server, "parts"), rows(&server, "0x1"));
+    exits(0, &server, &["export", "parts", "--prefix", "a&1/", "--out", text(&out)]);
+    exits(0, &server, &["import", "0x2", text(&out)]);
+    assert_eq!(Vec::from_iter(rows(&server, "0x2").into_keys()), ["a&1/x", "a&1/y"]);
+    server.stop();
+}
+
+#[test]
 #[ignore = "uses much CPU time; .ci/long includes it"]
 fn a_large_value_is_exported_in_parts_and_imported_only_whole() {
     let root = tempfile::tempdir().unwrap();

@@ -157,11 +157,12 @@ pub fn write_table(mut lines: &File, format: ExportFormat, out: &mut (dyn Write 
         for_each_row(&mut |row| writer.write(row))?;
         return writer.finish();
     }
-    // Excel needs the byte order mark to read the file as UTF-8.
-    out.write_all("\u{feff}".as_bytes())?;
-    let names = Vec::from_iter(columns.iter().map(|(name, _)| serde_json::json!(name).to_string()));
+    // Excel needs the byte order mark to read the file as UTF-8. The first name gets no apostrophe.
+    write!(out, "\u{feff}\"{}\"", flat::KEY)?;
+    let names = Vec::from_iter(columns[1..].iter().map(|(name, _)| serde_json::json!(name).to_string()));
+    let header = Vec::from_iter([None].into_iter().chain(names.iter().map(|name| Some(name.as_str()))));
     let mut record = Vec::new();
-    write_csv(&Vec::from_iter(names.iter().map(|name| Some(name.as_str()))), &mut record, out)?;
+    write_csv(&header, &mut record, out)?;
     for_each_row(&mut |row| write_csv(row, &mut record, out))
 }
 

@@ -230,8 +230,8 @@ fn the_header_of_a_concatenated_file_is_not_a_row() {
         assert_stops(
             "-",
             "--key id",
-            format!("id,a\n1,x\n{header}\ny,2\n"),
-            &["line 3 looks like the header"],
+            format!("id,a\n{}{header}\ny,2\n", "1,x\n".repeat(60)),
+            &["line 62 looks like the header"],
         );
     }
 }

@@ -41,10 +41,10 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep_until};
 use writes::{Writes, needs_stored, visible};
 
-/// The backoff before the first retry. It doubles on each retry.
-const PAUSE_MIN: Duration = Duration::from_millis(4);
 /// The maximum backoff.
-const PAUSE_MAX: Duration = Duration::from_millis(250);
+const PAUSE_MAX: Duration = Duration::from_secs(1);
+/// The age at which a transaction's backoff has shrunk to its minimum.
+const PATIENCE_MAX: Duration = Duration::from_secs(5);
 /// No retry begins this close to the deadline, because its outcome could remain unknown.
 const RUN_TIME_MIN: Duration = Duration::from_secs(1);
 /// The first run that [claims] what the previous run has read.
@@ -103,6 +103,7 @@ struct State {
     holds: BTreeSet<RangeOp>,
     /// The hold for the read that has determined the snapshot, if that was a range.
     first_hold: Option<RangeOp>,
+    queries: Vec<reads::PastQuery>,
     /// The number of reads of stored rows.
     requests: usize,
     writes: Writes,
@@ -232,13 +233,14 @@ impl Client {
     {
         self.check_outside("transaction")?;
         let deadline = self.deadline();
-        let last_retry = deadline - RUN_TIME_MIN.min(deadline.saturating_duration_since(Instant::now()) / 10);
+        let (begun, timeout) = (Instant::now(), self.deadline);
+        let last_retry = deadline - RUN_TIME_MIN.min(timeout / 10);
         let (ticket, mut footprint) = (self.inner.next_number(), Footprint::new());
         let mut tries = options.tries.max(1);
-        let mut pause = PAUSE_MIN;
         let (mut number, mut settled) = (0, false);
         while number < tries {
             number += 1;
+            let started = Instant::now();
             let max_age = if number == 1 { options.max_age } else { Duration::ZERO };
             let run = Arc::new(Run {
                 client: self.clone(),
@@ -280,26 +282,23 @@ impl Client {
                 None => {}
             }
             if number < tries {
-                self.pause_before_next_run(&mut pause, last_retry, number).await?;
+                let until =
+                    Instant::now() + jitter(backoff(number, started.elapsed(), begun.elapsed(), timeout));
+                if last_retry <= until {
+                    break;
+                }
+                sleep_until(until).await;
             }
         }
-        Err(Error::Contention { tries }.into())
+        Err(Error::Contention { tries: number }.into())
     }
+}
 
-    async fn pause_before_next_run(
-        &self,
-        pause: &mut Duration,
-        deadline: Instant,
-        tries: u32,
-    ) -> Result<(), Error> {
-        let until = Instant::now() + jitter(*pause);
-        if deadline <= until {
-            return Err(Error::Contention { tries });
-        }
-        *pause = (2 * *pause).min(PAUSE_MAX);
-        sleep_until(until).await;
-        Ok(())
-    }
+/// The pause after a conflict, given the duration of that run and the age of the transaction. It
+/// doubles with each run, but shrinks with age, so that newer transactions do not starve this one.
+fn backoff(runs: u32, duration: Duration, age: Duration, timeout: Duration) -> Duration {
+    let doubled = duration.max(Duration::from_millis(1)).saturating_mul(1 << runs.min(16)).min(PAUSE_MAX);
+    doubled.mul_f64((1.0 - age.div_duration_f64(PATIENCE_MAX.min(timeout / 4))).max(0.01))
 }
 
 /// Why a run did not commit.

@@ -7,7 +7,7 @@ use crate::error::Error;
 use crate::ranges::key_parameters;
 use crate::rows::{Row, Table};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
-use skein_model::{KeyRange, TxClock};
+use skein_model::KeyRange;
 use std::collections::{BTreeMap, BTreeSet};
 use tokio::time::Instant;
 
@@ -84,6 +84,14 @@ impl State {
     }
 }
 
+/// Whether a write was rejected because of the rows' current values.
+fn depends_on_rows(error: &Error) -> bool {
+    match error {
+        Error::Refused(refused) => matches!(refused.kind.as_str(), "duplicate" | "row-not-found"),
+        error => matches!(error, Error::ChangeRefused(_)),
+    }
+}
+
 impl Run {
     pub(super) async fn commit(&self) -> Result<(), Overtaken> {
         let unevaluated = {
@@ -116,6 +124,10 @@ impl Run {
                 Ok(false) => Err(Overtaken::Not(error)),
                 Err(unread) => Err(Overtaken::Not(unread)),
             },
+            // One cohort may reject a write although another would have reported a conflict.
+            Err(error) if depends_on_rows(&error) && self.has_changed(true).await.unwrap_or(false) => {
+                Err(Overtaken::By(error))
+            }
             Err(error) => Err(Overtaken::Not(error)),
         }
     }
@@ -142,51 +154,57 @@ impl Run {
     /// cohort's clock may be ahead, so writes that it acknowledged before this run began may be
     /// missing. If every row is unchanged in a second pass, none is missing.
     async fn look_again(&self) -> Result<(), Overtaken> {
-        let (reads, holds, snapshot) = {
-            let state = self.state();
-            // This check is necessary even if all rows seem to be in one cohort. The topology may
-            // be out of date, and a split leaves two cohorts with two clocks.
-            if self.settled || !self.max_age.is_zero() || state.requests < 2 {
-                return Ok(());
-            }
-            let later = state.holds.iter().filter(|hold| state.first_hold.as_ref() != Some(hold));
-            (state.reads.clone(), Vec::from_iter(later.cloned()), state.snapshot().unwrap_or_default())
-        };
-        for hold in holds {
-            if !self.is_unchanged(&hold, snapshot).await {
-                return Err(Overtaken::Reading);
-            }
+        // This check is necessary even if all rows seem to be in one cohort. The topology may be
+        // out of date, and a split leaves two cohorts with two clocks.
+        if self.settled || !self.max_age.is_zero() || self.state().requests < 2 {
+            return Ok(());
         }
-        let looks = reads.into_iter().map(|((table, key), row)| {
-            let (client, deadline) = (self.client.clone(), self.deadline);
-            async move {
-                // Only a read of several rows can return a large value, without its content.
-                let now = match row.value.as_ref().and_then(|value| value.large_size()) {
-                    Some(_) => return Err(Overtaken::Reading),
-                    None => client.read(&table, &key, None, deadline).await.map_err(Overtaken::Not)?,
-                };
-                // Check for a deletion separately, because a tombstone that has been discarded
-                // leaves no timestamp to compare.
-                let is_gone = row.value.is_some() && now.value.is_none();
-                let is_newer = row.time < now.time && (now.value.is_some() || row.read_time < now.time);
-                if is_newer || is_gone { Err(Overtaken::Reading) } else { Ok(()) }
-            }
-        });
-        stream::iter(looks)
-            .buffer_unordered(LOOKS_AT_ONCE)
-            .try_for_each(|()| std::future::ready(Ok(())))
-            .await
+        match self.has_changed(false).await {
+            Ok(false) => Ok(()),
+            // The user may lack the permission to see a range's history.
+            Ok(true) | Err(Error::Refused(_) | Error::HistoryGone(_)) => Err(Overtaken::Reading),
+            Err(error) => Err(Overtaken::Not(error)),
+        }
     }
 
-    /// Whether a range is known to have no version after the snapshot. For an index, that would
-    /// take a scan of all rows.
-    async fn is_unchanged(&self, RangeOp { table, keys, kind }: &RangeOp, snapshot: TxClock) -> bool {
-        let parameters = format!("scan&{}&pick=between&since={snapshot}&clip=0", key_parameters(keys));
-        *kind == RangeKind::Hold
-            && self
-                .client
-                .page(table, keys, &parameters, 1, self.deadline)
-                .await
-                .is_ok_and(|it| it.rows.is_empty())
+    /// Whether anything that the run has read has changed since the snapshot. A range that has
+    /// determined the snapshot counts only `with_first`.
+    async fn has_changed(&self, with_first: bool) -> Result<bool, Error> {
+        let (reads, mut holds, mut queries, snapshot) = {
+            let state = self.state();
+            let holds =
+                state.holds.iter().filter(|hold| with_first || state.first_hold.as_ref() != Some(hold));
+            let holds = Vec::from_iter(holds.cloned());
+            (state.reads.clone(), holds, state.queries.clone(), state.snapshot().unwrap_or_default())
+        };
+        holds.retain(|hold| hold.kind == RangeKind::Hold);
+        queries.retain(|query| with_first || !query.is_first);
+        for RangeOp { table, keys, .. } in holds {
+            let parameters = format!("scan&{}&pick=between&since={snapshot}&clip=0", key_parameters(&keys));
+            if !self.client.page(&table, &keys, &parameters, 1, self.deadline).await?.rows.is_empty() {
+                return Ok(true);
+            }
+        }
+        for query in queries {
+            if !self.is_current(&query).await? {
+                return Ok(true);
+            }
+        }
+        let looks = reads.into_iter().map(|(name, row)| {
+            let (client, deadline) = (self.client.clone(), self.deadline);
+            async move {
+                // Only a batch read can return a large value, without its content.
+                let now = match row.value.as_ref().and_then(|value| value.large_size()) {
+                    Some(_) => client.read_many(&[name], None, deadline).await?.remove(0),
+                    None => client.read(&name.0, &name.1, None, deadline).await?,
+                };
+                // Check for a deletion separately, because a tombstone that has been discarded
+                // leaves no timestamp to compare. A batch read reports no tombstones at all.
+                let is_gone = row.value.is_some() && now.value.is_none();
+                let is_newer = row.time < now.time && (now.value.is_some() || row.read_time < now.time);
+                Ok::<_, Error>(is_newer || is_gone)
+            }
+        });
+        stream::iter(looks).buffer_unordered(LOOKS_AT_ONCE).try_any(std::future::ready).await
     }
 }

@@ -142,6 +142,21 @@ fn snapshot_keys(options: &ScanOptions) -> Result<KeyRange, Error> {
     options.keys()
 }
 
+/// An index query that a run has made, and its result.
+#[derive(Clone)]
+pub(super) struct PastQuery {
+    table: Table,
+    query: Query,
+    limit: usize,
+    versions: Vec<(Bytes, TxClock)>,
+    /// Whether this query has determined the snapshot.
+    pub(super) is_first: bool,
+}
+
+fn versions(rows: &[(Bytes, Row)]) -> Vec<(Bytes, TxClock)> {
+    rows.iter().map(|(key, row)| (key.clone(), row.time)).collect()
+}
+
 /// A read of stored rows.
 enum Read<'a> {
     Rows(&'a [Name]),
@@ -257,6 +272,14 @@ impl Run {
         let fields = query.hold_fields()?;
         let read = Read::Pages { table, keys: &keys, parameters: query.parameters(), limit: wanted };
         let Fetched { mut rows, through, is_first, .. } = self.fetch(&read).await?;
+        let versions = versions(&rows);
+        self.state().queries.push(PastQuery {
+            table: table.clone(),
+            query: query.clone(),
+            limit: wanted,
+            versions,
+            is_first,
+        });
         rows.retain(|(key, _)| {
             parts.iter().any(|part| part.contains(key))
                 && own.binary_search_by(|(name, _)| name.1.cmp(key)).is_err()
@@ -264,6 +287,13 @@ impl Run {
         rows.truncate(limit);
         self.hold(table, keys, RangeKind::HoldIndex { fields, through }, is_first);
         Ok(rows)
+    }
+
+    /// Whether a query still returns the same versions.
+    pub(super) async fn is_current(&self, past: &PastQuery) -> Result<bool, Error> {
+        let (keys, parameters) = (past.query.keys(), past.query.parameters());
+        let read = Read::Pages { table: &past.table, keys: &keys, parameters, limit: past.limit };
+        Ok(versions(&self.fetch_at(&read, None).await?.rows) == past.versions)
     }
 
     /// Reads those of these stored rows that this run has not read yet.

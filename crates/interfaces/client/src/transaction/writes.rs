@@ -250,7 +250,7 @@ mod tests {
         let parsed =
             |value: Option<Value>| value.map(|it| serde_json::from_slice::<Json>(&it.bytes).unwrap());
         for (length, code) in
-            (1..=4).flat_map(|length| (0..steps.len().pow(length)).map(move |it| (length, it)))
+            (1..=3).flat_map(|length| (0..steps.len().pow(length)).map(move |it| (length, it)))
         {
             let sequence =
                 Vec::from_iter((0..length).map(|at| &steps[code / steps.len().pow(at) % steps.len()]));

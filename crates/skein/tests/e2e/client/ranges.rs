@@ -183,6 +183,23 @@ fn concurrent_bookings_take_each_slot_once() {
 }
 
 #[test]
+fn a_duplicate_after_a_query_that_is_out_of_date_is_a_conflict() {
+    with_tables(async |client, table| {
+        client.create_index(table, Index::unique("mail", "/mail")).await.unwrap();
+        let user = json(&json!({ "mail": "a@b" })).unwrap();
+        let is_new = client.transaction(async |tx| {
+            let is_new = tx.query(table, Query::by("mail").is("a@b")).first().await?.is_none();
+            if is_new {
+                client.put(table, "u/rival", user.clone()).await?;
+                tx.create(table, "t/own", user.clone());
+            }
+            Ok::<_, Error>(is_new)
+        });
+        assert!(!is_new.await.unwrap());
+    });
+}
+
+#[test]
 fn a_read_that_cannot_join_the_transaction_fails() {
     with_tables(async |client, table| {
         let ended = client.transaction(async |_| {

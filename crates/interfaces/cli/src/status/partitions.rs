@@ -11,7 +11,9 @@ struct StatusBody {
 }
 
 #[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
 struct Partitions {
+    counted_at: Option<u64>,
     largest: Vec<Partition>,
     busiest: Vec<Partition>,
 }
@@ -49,5 +51,7 @@ pub(super) fn render(json: &str) -> Vec<String> {
         partitions.busiest.iter().map(|it| it.line([it.reads, it.writes].map(|rate| format!("{rate:.1}")))),
     );
     let lists = [largest, busiest].into_iter().filter(|lines| 1 < lines.len());
-    lists.map(|lines| format!("\n{}", columns(&lines).trim_end())).collect()
+    let pending =
+        partitions.counted_at.is_none().then(|| "\nthe rows of each partition are being counted".to_owned());
+    lists.map(|lines| format!("\n{}", columns(&lines).trim_end())).chain(pending).collect()
 }

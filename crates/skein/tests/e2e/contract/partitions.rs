@@ -75,6 +75,17 @@ fn requests_within_a_partition_involve_one_of_64_cohorts() {
 }
 
 #[test]
+fn each_index_of_each_partitioned_table_has_its_own_entries() {
+    let cell = Tenants::start(2);
+    cell.succeed(&["table", "create", "other", "--partition", "/", "--index", "n", "--index", "m"]);
+    cell.put("parted", &[("a/1", 1)]);
+    cell.put("other", &[("a/2", 1)]);
+    cell.succeed(&["table", "set", "other", "--index", "m", "--wait"]);
+    let found = ["/parted?by=n", "/other?by=n", "/other?by=m"].map(|query| cell.keys(query).concat());
+    assert_eq!(found, ["a/1", "a/2", ""]);
+}
+
+#[test]
 fn a_client_may_anchor_its_transaction_in_any_cohort() {
     let cell = Tenants::start(4);
     for id in 1..=8 {

@@ -112,6 +112,20 @@ export async function watch(table, range, signal, changed) {
   }
 }
 
+/** The number of rows whose keys begin with `prefix`.
+ * @param {string} table @param {string} prefix @returns {Promise<number>} */
+export const count = async (table, prefix) =>
+  (await api.get(path(table, { prefix: encode(prefix), count: "" }))).count;
+
+/** Deletes these rows at one timestamp. Returns their number, if the server has counted them, and
+ * the last timestamp at which they can be read.
+ * @param {string} table @param {string} prefix
+ * @returns {Promise<{rows: number | null, before: number}>} */
+export async function deletePrefix(table, prefix) {
+  const response = await api.request("DELETE", path(table, { prefix: encode(prefix) }));
+  return { rows: (await response.json()).rows, before: Number(response.headers.get("Read-TxClock")) };
+}
+
 export async function client() {
   const { connect, Binary, RawJson } = await import("./vendor/client.js");
   const db = await connect(api.base.href, { fetch: api.send });

@@ -274,7 +274,7 @@ test("rows come in pages, live and as they were, and a rewind can be undone", as
 
   await go(page, `/rows?table=stock&prefix=k201&at=${time}`);
   assert.equal((await texts(page, "tbody td"))[0], "old");
-  await page.getByText("Rewind the table to this time").click();
+  await page.getByText("Rewind this prefix to this time").click();
   await sees(page, /db.backups|\/backups/);
   for (const [button, value] of [
     ["Rewind…", "old"],

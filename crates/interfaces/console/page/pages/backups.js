@@ -36,7 +36,7 @@ function targetLine(target, schedule) {
 async function preview(path) {
   const plan = { rows: 0, created: 0, deleted: 0, triggers: "" };
   for (let next = ""; next !== null;) {
-    const part = await api.post(`${path}&key=${next}&dry-run`);
+    const part = await api.post(`${path}&from=${next}&dry-run`);
     plan.rows += part.rows;
     plan.created += part.created;
     plan.deleted += part.deleted;
@@ -50,16 +50,17 @@ export function open(visit) {
   /** @type {TableInfo[] | undefined} */
   let tables;
   let table = visit.params.get("table") ?? "";
+  let prefix = visit.params.get("prefix") ?? "";
   // Any earlier default could precede the table, and a rewind to that time would empty it.
   let time = Number(visit.params.get("at")) || Math.floor(Date.now() / 1000) * 1e6;
   /** The last rewind, kept for undo.
-   * @type {{table: string, rows: number, before: number, error?: Error} | undefined} */
+   * @type {{table: string, prefix: string, rows: number, before: number} | undefined} */
   let last;
 
-  /** @param {string} table @param {number} to */
-  const rewind = (table, to) =>
+  /** @param {string} table @param {string} prefix @param {number} to */
+  const rewind = (table, prefix, to) =>
     visit.act(async () => {
-      const path = `admin/tables/${encodeURIComponent(table)}/rewind?to=${to}`;
+      const path = `admin/tables/${encodeURIComponent(table)}/rewind?to=${to}&prefix=${encodeURIComponent(prefix)}`;
       const { rows, created, deleted, triggers } = await preview(path);
       let skip = "";
       /** @param {Event & {target: HTMLInputElement}} event */
@@ -67,25 +68,20 @@ export function open(visit) {
       const choice = html`<p>These triggers fire for each row: ${triggers}.</p>
         <label class="check"><input type="checkbox" @change=${choose} />Skip the triggers</label>`;
       const text = html`<p>
-          Every row of <b>${table}</b> is reset to its value at <b>${format.moment(to)}</b>: ${created}
-          created, ${rows - created - deleted} changed, ${deleted} deleted. Stop the table's writers first.
-          History is retained, so you can undo this.
+          Every row of <b>${table}</b>${prefix && html` whose key begins with <code>${prefix}</code>`} is
+          reset to its value at <b>${format.moment(to)}</b>: ${created} created, ${rows - created - deleted}
+          changed, ${deleted} deleted. The change is atomic, and other requests may wait for it. History is
+          retained, so you can undo this.
         </p>
         ${triggers ? choice : nothing}`;
       if (!(await ui.dialog(`Rewind ${table}?`, text, { action: "Rewind", danger: true }))) return;
-      /** @type {typeof last} */
-      let done;
-      try {
-        for (let next = ""; next !== null;) {
-          const part = await api.post(`${path}&key=${next}${skip}`);
-          done = { table, rows: (done?.rows ?? 0) + part.rows, before: done?.before ?? part.before };
-          next = part.next;
-        }
-      } catch (error) {
-        if (!done) throw error;
-        done.error = /** @type {Error} */ (error);
+      for (let next = ""; next !== null;) {
+        const step = await api.post(`${path}&from=${next}${skip}`);
+        next = step.next;
+        if (next === null) last = { table, prefix, rows: step.rows, before: step.before };
+        else if (step.staged)
+          ui.toast(`Rewinding: ${format.plural(step.staged, "row")} prepared. Keep this tab open.`);
       }
-      last = done;
     });
 
   const saveSchedule = visit.act(async (event) => {
@@ -116,12 +112,10 @@ export function open(visit) {
   function outcome() {
     if (!last) return nothing;
     const undo = last.rows
-      ? html`<button @click=${rewind(last.table, last.before)}>Undo</button>`
+      ? html`<button @click=${rewind(last.table, last.prefix, last.before)}>Undo</button>`
       : undefined;
     const title = `${format.plural(last.rows, "row")} of ${last.table} rewound`;
-    return last.error
-      ? ui.notice("bad", `Only ${title}`, `${last.error.message} Rewind again to finish.`, undo)
-      : ui.notice("good", title, undefined, undo);
+    return ui.notice("good", title, undefined, undo);
   }
 
   /** @param {BackupTarget[]} targets */
@@ -129,12 +123,15 @@ export function open(visit) {
     if (!tables?.length) return ui.empty("No tables yet", "There is nothing to recover.");
     /** @param {() => unknown} change */
     const redraw = (change) => [change(), visit.draw()];
+    /** @param {Event & {target: HTMLInputElement}} event */
+    const setPrefix = (event) => redraw(() => (prefix = event.target.value));
     const names = tables.map(({ name, id }) => /** @type {[string, string]} */ ([name ?? id, name ?? id]));
     const oldest = tables.find(({ name, id }) => (name ?? id) === table)?.oldest ?? 0;
     const words = [
       targets[0]?.target ?? "TARGET",
       "--table",
       table,
+      ...(prefix ? ["--prefix", prefix] : []),
       "--as",
       `${table}_old`,
       "--at",
@@ -142,6 +139,17 @@ export function open(visit) {
     ];
     return html`<div class="padded toolbar">
         ${ui.select("Table", names, table, (name) => redraw(() => (table = name)))}
+        <label class="field">
+          <span>Key prefix</span>
+          <input
+            class="mono"
+            autocomplete="off"
+            spellcheck="false"
+            placeholder="all rows"
+            value=${prefix}
+            @input=${setPrefix}
+          />
+        </label>
         ${ui.timeField("Point in time", time, (chosen) => redraw(() => (time = chosen ?? time)))}
       </div>
       <div class="ways">
@@ -151,8 +159,10 @@ export function open(visit) {
             This needs no backup. ${oldest ? `The history goes back to ${format.moment(oldest)}.` : nothing}
           </p>
           <div class="actions">
-            <a class="button" href=${ui.link("rows", { table, at: `${time}` })}>View rows at that time</a>
-            <button ?disabled=${time < oldest} @click=${rewind(table, time)}>Rewind…</button>
+            <a class="button" href=${ui.link("rows", { table, prefix, at: `${time}` })}
+              >View rows at that time</a
+            >
+            <button ?disabled=${time < oldest} @click=${rewind(table, prefix, time)}>Rewind…</button>
           </div>
           ${outcome()}
         </div>

@@ -1,6 +1,6 @@
-// Hot rows and slow requests.
+// Hot rows, large and busy partitions, and slow requests.
 
-/** @import { Load, NamedRow, Page, Series, SlowRequest, Visit } from "../types.js" */
+/** @import { Load, NamedRow, Page, Series, SlowRequest, Status, Visit } from "../types.js" */
 import * as api from "../api.js";
 import { chart } from "../chart.js";
 import * as format from "../format.js";
@@ -10,15 +10,49 @@ import { html, nothing, repeat, svg } from "../vendor/lit.js";
 const SHOWN = 10;
 const PHASES = ["receive", "catalog", "replica", "forward", "find-leader", "moving", "transaction"];
 
-/** @param {NamedRow} row */
-function rowName({ table, key, keyBase64, keyHidden, keyClipped }) {
+/** @param {NamedRow} row @param {boolean} [isPartition] whether the key is a prefix */
+function rowName({ table, key, keyBase64, keyHidden, keyClipped }, isPartition) {
   const known = keyBase64 === undefined ? key : format.fromBase64(keyBase64);
   if (!table || known === undefined) {
     return html`${table}
     ${keyHidden ? html`<span class="muted">(key hidden: no read permission)</span>` : nothing}`;
   }
   const name = html`<span class="muted">${table} /</span> <span class="mono">${format.keyText(known)}</span>`;
-  return keyClipped ? html`${name}…` : html`<a href=${ui.rowLink(table, known)} data-step>${name}</a>`;
+  if (keyClipped) return html`${name}…`;
+  if (!isPartition) return html`<a href=${ui.rowLink(table, known)} data-step>${name}</a>`;
+  return key === undefined
+    ? name
+    : html`<a href=${ui.link("rows", { table, prefix: key })} data-step>${name}</a>`;
+}
+
+/** @param {NonNullable<Status["partitions"]>} partitions */
+function partitionCards({ largest, countedAt, busiest }) {
+  /** @param {NamedRow & {cohort: number}} partition @param {number[]} figures */
+  const line = (partition, figures) =>
+    html`<tr>
+      <td class="cut">${rowName(partition, true)}</td>
+      <td class="number">${partition.cohort}</td>
+      ${figures.map((it) => html`<td class="number">${format.count(it)}</td>`)}
+    </tr>`;
+  const busy = busiest.map((it) => line(it, [it.reads, it.writes]));
+  const large = largest.map((it) => line(it, [it.rows]));
+  return [
+    ui.card(
+      "Busiest partitions",
+      busy.length
+        ? ui.table("Busiest partitions", ["Partition", ">Cohort", ">Reads/s", ">Writes/s"], busy)
+        : ui.empty("No busy partitions", "No partition was read or written in the last completed window."),
+    ),
+    ui.card(
+      "Largest partitions",
+      large.length
+        ? ui.table("Largest partitions", ["Partition", ">Cohort", ">Rows"], large)
+        : countedAt
+          ? ui.empty("No partitions", "The partitioned tables had no rows.")
+          : ui.empty("Counting", "The first count of the rows is still running."),
+      countedAt ? html`<span class="muted">Counted ${ui.when(countedAt)}</span>` : undefined,
+    ),
+  ];
 }
 
 /** @param {Load["hot"][number]} row */
@@ -60,7 +94,7 @@ function slowEntry(request) {
   </li>`;
 }
 
-/** @param {Visit} visit @returns {Page<[Load, Series]>} */
+/** @param {Visit} visit @returns {Page<[Load, Series, Status]>} */
 export function open(visit) {
   /** The lists that show all their entries. */
   const opened = new Set();
@@ -86,8 +120,9 @@ export function open(visit) {
       Promise.all([
         api.get("admin/stats?of=hot,cohorts,slow&host=all"),
         api.get("admin/series?of=cohort&host=all"),
+        api.status(),
       ]),
-    view([load, series]) {
+    view([load, series, { partitions }]) {
       /** @param {Series["series"][number]} line */
       const total = ({ values }) => values.reduce((/** @type {number} */ sum, it) => sum + (it ?? 0), 0);
       const busiest = series.series
@@ -117,10 +152,11 @@ export function open(visit) {
             html`A request appears here if it takes longer than <code>--slow-request</code>.`,
           );
       return [
-        ui.heading("Load", "Hot rows and slow requests across all peers."),
+        ui.heading("Load", "Hot rows, partitions and slow requests across all peers."),
         ui.missing(load.missing),
         names.length ? chart("Rows read and written in the busiest cohorts", series, labels) : nothing,
         ui.card("Hot rows", hot, html`<span class="muted">Sampled in windows of 10 s</span>`),
+        partitions ? partitionCards(partitions) : nothing,
         ui.card("Slow requests", slow),
       ];
     },

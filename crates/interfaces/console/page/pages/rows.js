@@ -82,6 +82,8 @@ export function open(visit) {
   /** Stops a search that a newer load has superseded. */
   let searching = new AbortController();
   let isSearching = false;
+  /** The last deletion by prefix. @type {{prefix: string, rows: number | null, before: number} | undefined} */
+  let deleted;
   const writers = otherWriters(visit);
   // Each write would repeat the whole search.
   if (param("where")) visit.set({ live: "" });
@@ -104,7 +106,7 @@ export function open(visit) {
     if (!param("by"))
       return { prefix: encoded("prefix"), key: encoded("from"), end: encoded("end"), reverse };
     const values = param("is") ? { is: encoded("is") } : { from: encoded("from"), to: encoded("end") };
-    return { by: encoded("by"), ...values, reverse };
+    return { by: encoded("by"), prefix: encoded("prefix"), ...values, reverse };
   }
 
   /** The range from the current page onwards. */
@@ -129,6 +131,44 @@ export function open(visit) {
     ui.toast(`Exported ${format.plural(rows, "row")}`);
   });
 
+  const deleteAll = visit.act(async () => {
+    const [table, prefix] = [param("table"), param("prefix")];
+    // Counting a large range can time out, whereas deleting it is quick.
+    const count = await api.attempt(store.count(table, prefix));
+    if (count instanceof Error && !api.mayPass(count)) throw count;
+    const now =
+      count instanceof Error
+        ? "They could not be counted."
+        : `The range now has ${format.plural(count, "row")}.`;
+    const text = html`<p>
+      All rows of <b>${table}</b> whose keys begin with <code>${prefix}</code> are deleted at one timestamp.
+      ${now}
+    </p>`;
+    if (!(await ui.dialog(`Delete rows of ${table}?`, text, { action: "Delete", danger: true }))) return;
+    deleted = { prefix, ...(await store.deletePrefix(table, prefix)) };
+  });
+
+  /** The button appears with a prefix, and works only if the page shows exactly that range. */
+  function deleteButton() {
+    if (!param("prefix")) return nothing;
+    const isNarrowed = ["by", "from", "end", "where", "at"].some(param);
+    const title = isNarrowed ? "Clear the other filters and the time first" : nothing;
+    return html`<button title=${title} ?disabled=${isNarrowed} @click=${deleteAll}>
+      Delete by prefix…
+    </button>`;
+  }
+
+  /** @param {string} table */
+  function deletion(table) {
+    if (!deleted) return nothing;
+    const { prefix, rows, before } = deleted;
+    const undo = html`<a href=${ui.link("backups", { table, prefix, at: `${before}` })}
+      >Rewind to before the deletion…</a
+    >`;
+    const amount = rows === null ? "all rows" : format.plural(rows, "row");
+    return ui.notice("good", `Deleted ${amount} with the prefix ${prefix}`, undefined, undo);
+  }
+
   function reloadSoon() {
     if (isReloadDue) return;
     isReloadDue = true;
@@ -147,7 +187,7 @@ export function open(visit) {
     const watched =
       isLive && page && !(page instanceof Error)
         ? param("by")
-          ? {}
+          ? { prefix: wholeRange().prefix }
           : {
               ...range(),
               reverse: undefined,
@@ -217,9 +257,14 @@ export function open(visit) {
     /** @type {[string, string][]} */
     const options = names.map((name) => [name, `Index ${name}`]);
     /** @param {string} by */
-    const choose = (by) => restart({ by, is: "", prefix: "", from: "", end: "" });
+    const choose = (by) => restart({ by, is: "", from: "", end: "" });
     const fields = param("by")
-      ? [bound("Value is", "is", "/"), bound("From value", "from"), bound("Below value", "end")]
+      ? [
+          bound("Value is", "is", "/"),
+          bound("From value", "from"),
+          bound("Below value", "end"),
+          bound("Key prefix", "prefix"),
+        ]
       : [bound("Key prefix", "prefix", "/"), bound("From key", "from"), bound("Before key", "end")];
     return [
       names.length ? ui.select("Find by", [["", "Key"], ...options], param("by"), choose) : nothing,
@@ -390,14 +435,15 @@ export function open(visit) {
         info?.rows && PAGE_ROWS < info.rows && !param("at") && !param("by")
           ? `About ${format.count(info.rows)} rows`
           : "Rows";
-      const about = `${size}, ordered by ${param("by") ? `the index ${param("by")}` : "key"}.`;
+      const partition = info?.settings?.partition ? `, partitioned at ${info.settings.partition}` : "";
+      const about = `${size}, ordered by ${param("by") ? `the index ${param("by")}` : "key"}${partition}.`;
       const active = ["by", "is", "prefix", "from", "end", "reverse", "where"].filter(param).length;
       const expand = () => {
         isExpanded = !isExpanded;
         visit.draw();
       };
-      const past = html`<a href=${ui.link("backups", { table, at: param("at") })}
-          >Rewind the table to this time…</a
+      const past = html`<a href=${ui.link("backups", { table, prefix: param("prefix"), at: param("at") })}
+          >Rewind ${param("prefix") ? "this prefix" : "the table"} to this time…</a
         >
         <button @click=${() => show({ at: "" })}>Back to now</button>`;
       return html`${ui.heading(
@@ -413,6 +459,7 @@ export function open(visit) {
             </button>
             ${ui.refreshButton(visit.refresh)}
             <button title="Download all matching rows as JSON Lines" @click=${exportAll}>Export</button>
+            ${deleteButton()}
             <a class="button primary" aria-keyshortcuts="n" href=${ui.link("row", { table })}>New row</a>`,
         )}
         ${ui.sections(
@@ -430,7 +477,7 @@ export function open(visit) {
           <div class="toolbar">${filters(info)}</div>
           <div class="toolbar">${filterField()}${timeControls(info)}</div>
         </div>
-        ${writers.notices(info?.name ?? table)}
+        ${writers.notices(info?.name ?? table)} ${deletion(table)}
         ${param("at") ? ui.notice("info", `Showing rows as of ${format.moment(Number(param("at")))}`, undefined, past) : nothing}
         ${
           isSearching

@@ -159,10 +159,11 @@ export function open(visit) {
     confirm,
   });
   const create = visit.act(async (event) => {
-    const { name } = ui.fields(event);
+    const { name, partition } = ui.fields(event);
     const element = /** @type {HTMLFormElement} */ (event.target);
     await api.request("PUT", `admin/tables/${encodeURIComponent(name)}`, {
       headers: { "If-None-Match": "*" },
+      body: partition ? JSON.stringify({ partition }) : undefined,
     });
     element.reset();
     ui.toast(`Created the table ${name}`);
@@ -176,6 +177,15 @@ export function open(visit) {
       required
       autocomplete="off"
       aria-keyshortcuts="n"
+    />
+    <input
+      name="partition"
+      aria-label="Partition separator"
+      placeholder="Partition separator"
+      title="Optional, such as /. Rows whose keys are equal up to this character stay in one cohort. It cannot be changed later."
+      maxlength="1"
+      size="16"
+      autocomplete="off"
     />
     <button>Create</button>
   </form>`;

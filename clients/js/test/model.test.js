@@ -154,3 +154,18 @@ test("models", async (t) => {
     assert.equal((await table.get("a")).text, '{"id":12345678901234567890}');
   });
 });
+
+test("a converted field keeps its stored form unless it is changed", async (t) => {
+  const db = await connect((await solo(t)).http);
+  const days = z.array(z.coerce.date());
+  const model = z.object({ born: z.coerce.date(), id: z.coerce.bigint(), days, n: z.number() });
+  const stored = { born: "1990-05-17", id: "7", days: ["2020-01-01T10:00:00+02:00"], n: 1 };
+  const [raw, typed] = [db.table(1), db.table(1, { model })];
+  await raw.put("a", stored);
+  const { value } = await typed.get("a");
+  await typed.put("a", { ...value, n: 2 });
+  assert.deepEqual((await raw.get("a")).value, { ...stored, n: 2 });
+  value.born.setUTCFullYear(1991);
+  await typed.put("a", value);
+  assert.deepEqual((await raw.get("a")).value, { ...stored, born: "1991-05-17T00:00:00.000000Z" });
+});

@@ -124,7 +124,7 @@ def _row(fields: Respell, new: Any, stored: Any) -> Any:
     return fields(new, {}) or None if stored is None and type(new) is dict else fields(new, stored)
 
 
-def _has_struct(type: pa.DataType) -> bool:
+def has_struct(type: pa.DataType) -> bool:
     return any(map(pa.types.is_struct, frame_types.nested_types(type)))
 
 
@@ -136,7 +136,7 @@ def for_type(type: pa.DataType, merges: bool) -> Respell:
         return partial(_entries, for_type(type.item_type, merges))
     if frame_types.is_sequence(type):
         inner = for_type(type.value_type, merges)
-        if _has_struct(type):
+        if has_struct(type):
             return partial(_records, inner, partial(_as_cell, type.value_type))
         return partial(_elements, inner)
     if frame_types.is_encoded(type):

@@ -86,6 +86,11 @@ def nested_types(type: pa.DataType) -> Iterator[pa.DataType]:
         yield from nested_types(type.value_type)
 
 
+def has_required_field(type: pa.DataType) -> bool:
+    structs = filter(_is.is_struct, nested_types(type))
+    return not all(field.nullable for it in structs for field in it)
+
+
 def rejected_type(type: pa.DataType) -> pa.DataType | None:
     """The first part of a type that has no JSON form from which it could be restored."""
     for it in nested_types(type):
@@ -169,6 +174,11 @@ def array(values: list[Any], type: pa.DataType) -> pa.Array:
     load = loader(list if is_sequence(type) else dict)
     if _is.is_struct(type):
         objects: list[Any] = [{} if it is None else load(it) for it in values]
+        for field in type:
+            if not field.nullable and any(
+                it is not None and it.get(field.name) is None for it in values
+            ):
+                raise ValueError(f"the required field {field.name!r} is missing or null")
         children = [array([it.get(field.name) for it in objects], field.type) for field in type]
         if not children:
             return pa.array(values, type)

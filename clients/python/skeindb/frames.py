@@ -111,7 +111,12 @@ def _typed(lines: bytes, type: pa.DataType) -> pa.Table:
         if parsed is not None:
             table = _read(lines, [*_HEAD, ("value", parsed)], "ignore")
             _check_json(table)
-            return table.set_column(len(_HEAD), "value", table["value"].cast(type))
+            try:
+                return table.set_column(len(_HEAD), "value", table["value"].cast(type))
+            except pa.ArrowException:
+                # Arrow also rejects a required field of a struct that is itself null.
+                if not frame_types.has_required_field(type):
+                    raise
         table = _read(lines, _HEAD, "ignore")
         if not frame_types.is_bytes(type):
             _check_json(table)
@@ -404,4 +409,5 @@ def batches_of(
         respell = frame_spelling.for_columns(types, merges)
     else:
         respell = frame_spelling.for_type(whole.array.type, merges)
-    return [it._replace(respell=respell) for it in batches]
+    merges = merges and (whole is None or frame_spelling.has_struct(whole.array.type))
+    return [it._replace(respell=respell, merges=merges) for it in batches]

@@ -43,6 +43,11 @@ NESTINGS = {
     "fixed list": lambda type, it: (pa.list_(type, 2), [None, it]),
     "list view": lambda type, it: (pa.list_view(type), [it]),
     "struct": lambda type, it: (pa.struct({"it": type}), {"it": it}),
+    "list of structs": lambda type, it: (pa.list_(pa.struct({"it": type})), [None, {"it": it}]),
+    "list of required fields": lambda type, it: (
+        pa.list_(pa.struct([pa.field("it", type, nullable=it is None)])),
+        [None, {"it": it}],
+    ),
     "map": lambda type, it: (pa.map_(pa.string(), type), [("b", it), ("a", None)]),
     "integer map": lambda type, it: (pa.map_(pa.int16(), type), [(-1, it)]),
 }
@@ -130,6 +135,7 @@ def test_values_that_do_not_fit_the_declared_type_are_not_coerced(table):
         (pa.duration("s"), 0.5),
         (pa.date32(), "soon"),
         (pa.list_(pa.int8(), 2), [1]),
+        (pa.list_(pa.struct([pa.field("it", pa.int8(), nullable=False)])), [{}]),
         (pa.map_(pa.string(), pa.int8()), {"a": 1.5}),
     ]:
         table.put("a", value)

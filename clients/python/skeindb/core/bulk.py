@@ -52,6 +52,8 @@ class EncodedBatch(NamedTuple):
     ops: list[bytes]
     keys: list[bytes]
     respell: Respell | None = None
+    merges: bool = False
+    """Whether `respell` keeps stored fields, so that a row must be read before it is replaced."""
 
     def unless_changed(self, since: int, or_skip: bool = False) -> EncodedBatch:
         """A row with a version after `since` fails the batch, or with `or_skip`, is left out."""
@@ -120,19 +122,36 @@ def prepare(
 
 
 def _stored(
-    peers: Peers, table: TableName, keys: list[bytes], at: int | None, deadline: float
+    peers: Peers, batch: EncodedBatch, at: int | None, deadline: float
 ) -> Steps[list[Row[Any] | Missing | None]]:
-    """Returns `None` for each row that cannot be read."""
+    """Returns `None` for each row that cannot be read, and may be replaced nevertheless."""
     try:
-        return [*(yield from rows.read_many(peers, table, keys, at, deadline))]
+        return [*(yield from rows.read_many(peers, batch.table, batch.keys, at, deadline))]
     except Refused as error:
-        if error.kind == "too-large" and (half := len(keys) // 2):
-            first = yield from _stored(peers, table, keys[:half], at, deadline)
-            return first + (yield from _stored(peers, table, keys[half:], at, deadline))
-        # A user who may not read these rows has not made the frame from them.
+        if error.kind == "too-large" and 1 < len(batch.keys):
+            first, second = batch.halves()
+            found = yield from _stored(peers, first, at, deadline)
+            return found + (yield from _stored(peers, second, at, deadline))
+        if error.status == 403 and batch.merges:
+            detail = (
+                f"{error.detail} Updating a row needs it; replace=True overwrites rows instead."
+            )
+            raise Refused(403, error.kind, detail, error.request_id) from None
         if error.status != 403 and error.kind != "too-large":
             raise
-        return [None] * len(keys)
+        return [None] * len(batch.keys)
+
+
+def _stored_or_new(
+    peers: Peers, batch: EncodedBatch, at: int | None, deadline: float
+) -> Steps[list[Row[Any] | Missing | None]]:
+    """A user who may not read the rows can still create them."""
+    try:
+        return (yield from _stored(peers, batch, at, deadline))
+    except Refused as error:
+        if error.status != 403:
+            raise
+        return [Missing(key_text(key), 0, 0) for key in batch.keys]
 
 
 def _respelled_op(respell: Respell, op: bytes, row: Row[Any] | Missing | None) -> bytes:
@@ -150,7 +169,7 @@ def respelled(peers: Peers, batch: EncodedBatch, at: int, deadline: float) -> St
     """Applies `respell` to the rows as of `at`."""
     if batch.respell is None:
         return batch
-    stored = yield from _stored(peers, batch.table, batch.keys, at, deadline)
+    stored = yield from _stored(peers, batch, at, deadline)
     ops = [_respelled_op(batch.respell, *it) for it in zip(batch.ops, stored, strict=True)]
     return batch._replace(ops=ops, respell=None)
 
@@ -188,7 +207,7 @@ def _unless_changed(op: bytes, row: Row[Any] | Missing | None) -> bytes:
 def _call(peers: Peers, batch: EncodedBatch, at: int | None, deadline: float) -> Steps[Call]:
     ops = batch.ops
     if batch.respell is not None:
-        stored = yield from _stored(peers, batch.table, batch.keys, at, deadline)
+        stored = yield from _stored_or_new(peers, batch, at, deadline)
         ops = [
             _unless_changed(_respelled_op(batch.respell, op, row), row)
             for op, row in zip(ops, stored, strict=True)
@@ -199,7 +218,7 @@ def _call(peers: Peers, batch: EncodedBatch, at: int | None, deadline: float) ->
 def _matches_versions(peers: Peers, batch: EncodedBatch, time: int, deadline: float) -> Steps[bool]:
     """Whether the batch would leave the JSON rows that are still at this version unchanged."""
     assert batch.respell
-    stored = yield from _stored(peers, batch.table, batch.keys, None, deadline)
+    stored = yield from _stored_or_new(peers, batch, None, deadline)
     return all(
         _respelled_op(batch.respell, op, row).endswith(b',"value":%s}' % row.raw.data)
         for op, row in zip(batch.ops, stored, strict=True)
@@ -261,6 +280,8 @@ def write(peers: Peers, batch: EncodedBatch, job: Job | None, deadline: float) -
                 for half in batch.halves():
                     yield from write(peers, half, job, deadline)
                 return
+            # This fails if the row exists, and the user may not read it.
+            yield from _stored(peers, batch, None, deadline)
             if deadline <= monotonic() + pause:
                 raise Contention(attempt + 1)
         yield Sleep(pause)

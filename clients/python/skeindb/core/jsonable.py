@@ -59,8 +59,13 @@ def jsonable(value: Any) -> Any:
     """Converts the outermost level of a value. Raises `TypeError` for any unlisted type."""
     if isinstance(value, datetime):
         return time_text(value)
-    if isinstance(value, (date, UUID, Decimal)):
-        return str(value)
+    # A subclass's own `__str__` may format the value for display.
+    if isinstance(value, date):
+        return date.isoformat(value)
+    if isinstance(value, UUID):
+        return UUID.__str__(value)
+    if isinstance(value, Decimal):
+        return Decimal.__str__(value)
     if isinstance(value, timedelta):
         return _seconds(value)
     if isinstance(value, time):

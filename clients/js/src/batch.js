@@ -1,12 +1,12 @@
 // Batches: several rows written atomically.
 
 import { Invalid } from "./errors.js";
-import { keyBytes, rowMembers, utf8 } from "./keys.js";
+import { RANGE, bounds, compare, isEmpty, keyBytes, keyMember, rowMembers, utf8 } from "./keys.js";
 import { encodeValue } from "./model.js";
 import { Binary, checkOptions, conditionOf, expiryOf } from "./values.js";
 import { mergePatchOf, patchOf, suffixOf, whole } from "./values.js";
 
-/** @import { Key } from "./keys.js" */
+/** @import { Bounds, Key, Range } from "./keys.js" */
 /** @import { CallOptions, Limit, Router, TableName } from "./router.js" */
 /** @import { AddOptions, AnyTable, Conditions, Creation, Expiry, Table } from "./table.js" */
 /** @import { Content, RawJson } from "./values.js" */
@@ -20,15 +20,59 @@ import { mergePatchOf, patchOf, suffixOf, whole } from "./values.js";
  * @property {string} [expires]
  * @property {boolean} [create]
  * @property {AddOptions & {by: number | bigint}} [sum]
+ * @property {number} [condition] A condition timestamp for this operation alone.
+ */
+
+/**
+ * A hold or a deletion of a range.
+ * @typedef {object} RangeOp
+ * @property {string} op
+ * @property {TableName} table
+ * @property {Bounds} keys With `index`, they are those of a prefix.
+ * @property {Record<string, string>} [index] The fields that select rows by an index, as JSON.
+ * @property {string} [through] The position in the index at which the hold ends.
+ * @property {number} [condition]
  */
 
 const OPS_MAX = 10_000;
+const RANGES_MAX = 256;
 const BYTES_MAX = 32 << 20;
 
+/** @param {RangeOp} range */
+function encodeRange({ op, table, keys: { start, end }, index, through, condition }) {
+  const limits = end ? keyMember("end", end) : { prefix: "" };
+  const keys = index ? keyMember("prefix", start) : { ...keyMember("key", start), ...limits };
+  const raw = Object.entries(index ?? {}).map(([name, json]) => `,"${name}":${json}`);
+  const members = { table: table.name, op, ...keys, through, conditionTxClock: condition };
+  return `${JSON.stringify(members).slice(0, -1)}${raw.join("")}}`;
+}
+
+/**
+ * Drops repeated holds. If a batch still cannot have them all, widens them to fewer.
+ * @param {RangeOp[]} all @param {number} deletions
+ */
+export function fewestHolds(all, deletions) {
+  const distinct = new Map(all.map((hold) => [encodeRange(hold), hold]));
+  const holds = [...distinct.values()].filter(({ keys }) => !isEmpty(keys));
+  if (holds.length + deletions <= RANGES_MAX) return holds;
+  const groups = Map.groupBy(holds, ({ table, index }) => `${table.name} ${index?.by}`);
+  return Array.from(groups.values(), (group) => {
+    const { op, table, index } = group[0];
+    const starts = group.map(({ keys }) => keys.start).sort(compare);
+    const ends = group.flatMap(({ keys }) => keys.end ?? []).sort(compare);
+    const [start, end] = [starts[0], ends.length === group.length ? ends.at(-1) : undefined];
+    if (!index) return { op, table, keys: { start, end } };
+    const common = start.findIndex((byte, at) => byte !== starts.at(-1)?.[at]);
+    const prefix = common < 0 ? start : start.subarray(0, common);
+    return { op, table, keys: bounds({ prefix }), index: { by: index.by } };
+  });
+}
+
 /** @param {Omit<Op, "content"> & {content?: Content}} operation */
-function encode({ op, table, key, content, expires, create, sum }) {
+function encode({ op, table, key, content, expires, create, sum, condition }) {
   /** @type {Record<string, unknown>} */
   const members = { ...rowMembers(table.name, key), op, expiresIn: expires, create };
+  members.conditionTxClock = condition;
   // These fields are JSON text already.
   let raw = "";
   if (content instanceof Binary) {
@@ -42,14 +86,14 @@ function encode({ op, table, key, content, expires, create, sum }) {
   } else if (sum) {
     members.at = sum.at;
     for (const name of /** @type {const} */ (["by", "min", "max"])) {
-      if (sum[name] !== undefined) raw += `,"${name}":${whole(name, sum[name])}`;
+      if (sum[name] !== undefined) raw += `,"${name}":${sum[name]}`;
     }
   }
   return `${JSON.stringify(members).slice(0, -1)}${raw}}`;
 }
 
 /**
- * @param {Router} router @param {Op[]} ops @param {number | undefined} condition
+ * @param {Router} router @param {(Op | RangeOp)[]} ops @param {number | undefined} condition
  * @param {Limit} limit @param {string} [id]
  */
 export async function commit(router, ops, condition, limit, id) {
@@ -57,28 +101,76 @@ export async function commit(router, ops, condition, limit, id) {
     throw new Invalid(`a batch needs 1 to ${OPS_MAX} operations, but this one has ${ops.length}`);
   }
   const validated = [];
-  for (const { content, ...op } of ops) {
+  for (const op of ops) {
+    router.scopes.noteWrite(op.table);
+    const content = "keys" in op ? undefined : op.content;
     validated.push({ ...op, content: content instanceof Promise ? await content : content });
   }
-  const body = utf8(`[${validated.map(encode).join(",")}]`);
+  const body = utf8(`[${validated.map((op) => ("keys" in op ? encodeRange(op) : encode(op)))}]`);
   if (body.length > BYTES_MAX) {
     throw new Invalid(`the batch has ${body.length} bytes; the limit is ${BYTES_MAX}`);
   }
   const headers = { "content-type": "application/json", "condition-txclock": condition };
   const call = { method: "POST", path: "/batch-write", headers, body };
-  const { written } = await router.write(call, router.hashOf(ops[0].table, ops[0].key), limit, id);
-  for (const { op, table, key, content } of validated) {
+  const hash = router.hashOf(ops[0].table, "keys" in ops[0] ? ops[0].keys.start : ops[0].key);
+  const { written } = await router.write(call, hash, limit, id);
+  for (const it of validated) {
     // After a change, only the cell knows the new value.
-    const isKnown = op === "create" || op === "update" || op === "delete";
-    if (isKnown) router.cache.wrote(table.name, key, content, written.time);
+    if (!["create", "update", "delete"].includes(it.op)) continue;
+    if ("keys" in it) router.cache.forget(it.table.name);
+    else router.cache.wrote(it.table.name, it.key, it.content, written.time);
   }
   return written;
+}
+
+/** @param {AnyTable} table @param {Range} range @returns {RangeOp} */
+export function rangeDeletion(table, { from, to, prefix }) {
+  if ([from, to, prefix].every((bound) => bound === undefined)) {
+    throw new Invalid('deleteRange needs prefix, from or to; prefix: "" selects the whole table');
+  }
+  return { op: "delete", table: checkTable(table), keys: bounds({ from, to, prefix }) };
+}
+
+/**
+ * @param {string} op @param {AnyTable} table @param {Key} key @param {Creation & Expiry} options
+ * @returns {Op}
+ */
+function change(op, table, key, { create, expires }) {
+  return { op, table: checkTable(table), key: keyBytes(key), create, expires: expiryOf(expires) };
+}
+
+/**
+ * @param {AnyTable} table @param {Key} key @param {number | bigint} by
+ * @param {AddOptions & Creation & Expiry} options @returns {Op}
+ */
+export function addition(table, key, by, options) {
+  const { min, max, at } = checkOptions(options, "expires", "create", "min", "max", "at");
+  const sum = { by: whole("by", by ?? NaN), min: whole("min", min), max: whole("max", max), at };
+  return { ...change("add", table, key, options), sum };
+}
+
+/**
+ * @param {AnyTable} table @param {Key} key @param {object} patch
+ * @param {Creation & Expiry} options @returns {Op}
+ */
+export function merging(table, key, patch, options) {
+  checkOptions(options, "expires", "create");
+  return { ...change("merge", table, key, options), content: mergePatchOf(patch) };
+}
+
+/**
+ * @param {AnyTable} table @param {Key} key @param {object[] | RawJson} steps
+ * @param {Expiry} options @returns {Op}
+ */
+export function jsonPatching(table, key, steps, options) {
+  checkOptions(options, "expires");
+  return { ...change("patch", table, key, options), content: patchOf(steps) };
 }
 
 /** Atomic operations on distinct rows in any tables. The methods mirror those of `Table`. */
 export class Batch {
   #router;
-  /** @type {Op[]} */
+  /** @type {(Op | RangeOp)[]} */
   #ops = [];
 
   /** Use `db.batch`. @param {Router} router */
@@ -116,6 +208,14 @@ export class Batch {
     return this.#push("delete", table, key, {});
   }
 
+  /**
+   * Later operations of the batch may put or create rows in the range.
+   * @param {AnyTable} table @param {Range} range
+   */
+  deleteRange(table, range) {
+    return this.#with(rangeDeletion(table, checkOptions(range, ...RANGE)));
+  }
+
   /** Includes a row in `unchanged` without writing it. @param {AnyTable} table @param {Key} key */
   hold(table, key) {
     checkOptions(arguments[2] ?? {});
@@ -127,9 +227,7 @@ export class Batch {
    * @param {AddOptions & Creation & Expiry} [options]
    */
   add(table, key, by, options = {}) {
-    const { create, min, max, at } = checkOptions(options, "expires", "create", "min", "max", "at");
-    const expires = expiryOf(options.expires);
-    return this.#push("add", table, key, { sum: { by, min, max, at }, expires, create });
+    return this.#with(addition(table, key, by, options));
   }
 
   /**
@@ -137,9 +235,7 @@ export class Batch {
    * @param {Creation & Expiry} [options]
    */
   patch(table, key, patch, options = {}) {
-    const { create } = checkOptions(options, "expires", "create");
-    const expires = expiryOf(options.expires);
-    return this.#push("merge", table, key, { content: mergePatchOf(patch), expires, create });
+    return this.#with(merging(table, key, patch, options));
   }
 
   /**
@@ -147,8 +243,7 @@ export class Batch {
    * @param {Expiry} [options]
    */
   jsonPatch(table, key, steps, options = {}) {
-    const expires = expiryOf(checkOptions(options, "expires").expires);
-    return this.#push("patch", table, key, { content: patchOf(steps), expires });
+    return this.#with(jsonPatching(table, key, steps, options));
   }
 
   /**
@@ -171,7 +266,12 @@ export class Batch {
 
   /** @param {string} op @param {AnyTable} table @param {Key} key @param {Partial<Op>} rest */
   #push(op, table, key, rest) {
-    this.#ops.push({ ...rest, op, table: checkTable(table), key: keyBytes(key) });
+    return this.#with({ ...rest, op, table: checkTable(table), key: keyBytes(key) });
+  }
+
+  /** @param {Op | RangeOp} op */
+  #with(op) {
+    this.#ops.push(op);
     return this;
   }
 }

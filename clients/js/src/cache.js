@@ -1,7 +1,7 @@
 // An LRU row cache. Each entry is valid from its version's timestamp to its read timestamp.
 
 import { rowName } from "./keys.js";
-import { Binary } from "./values.js";
+import { Binary, RawJson } from "./values.js";
 
 /** @import { Content, Version } from "./values.js" */
 
@@ -38,7 +38,8 @@ export class Cache {
   /** @param {string} table @param {Uint8Array} key @param {Version} version */
   put(table, key, version) {
     const { content, time, readTime } = version;
-    const size = content instanceof Binary ? content.bytes.length : 2 * (content?.text.length ?? 0);
+    const characters = content instanceof RawJson ? content.text.length : 0;
+    const size = content instanceof Binary ? content.bytes.length : 2 * characters;
     const bytes = ENTRY_BYTES + 3 * key.length + size;
     // An older version can stay, because it remains valid for its own span.
     if (bytes > this.#bytesMax) return;
@@ -52,6 +53,13 @@ export class Cache {
       if (this.#bytes <= this.#bytesMax) break;
       this.#rows.delete(oldest);
       this.#bytes -= entry.bytes;
+    }
+  }
+
+  /** Drops all rows of a table. @param {string} table */
+  forget(table) {
+    for (const [name, { bytes }] of this.#rows) {
+      if (name.startsWith(`${table}/`) && this.#rows.delete(name)) this.#bytes -= bytes;
     }
   }
 

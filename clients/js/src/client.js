@@ -167,8 +167,10 @@ export class Client {
   }
 
   /**
-   * Runs `body`, and commits if no row that it read has changed. On conflict, `body` is retried, so
-   * it should have no side effects. Errors from `body` and `OutcomeUnknown` are not retried.
+   * Runs `body`, and commits if nothing that it read has changed. On conflict, `body` is retried
+   * until the timeout, so it should have no side effects. Errors from `body` and `OutcomeUnknown`
+   * are not retried. Inside `body`, reads through this client's tables join the transaction, unless
+   * they have `at`; in a browser, they fail. Writes through tables and batches do not join it.
    * @template R
    * @param {(tx: Transaction) => R | Promise<R>} body @param {TransactOptions} [options]
    * @returns {Promise<R>}

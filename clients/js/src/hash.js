@@ -26,8 +26,18 @@ function divide(h, odd) {
   return imul(h, inverse);
 }
 
-/** @param {bigint} table @param {Uint8Array} key */
+/** The low byte of such an ID is the separator. @param {bigint} table */
+const isPartitioned = (table) => table >> 28n === 0xffffffff2n;
+
+/** A key through its first separator, if any. @param {bigint} table @param {Uint8Array} key */
+export function partitionKey(table, key) {
+  const end = isPartitioned(table) ? key.indexOf(Number(table & 0xffn)) + 1 : 0;
+  return end > 0 ? key.subarray(0, end) : undefined;
+}
+
+/** @param {bigint} table @param {Uint8Array} key @returns {number} */
 export function rowHash(table, key) {
+  if (isPartitioned(table)) return rowHash(0n, partitionKey(table, key) ?? key);
   let h = mix(mix(mix(0, Number(table & 0xffffffffn)), Number(table >> 32n)), key.length);
   /** Bytes after the end count as zero. @param {number} at */
   const word = (at) => key[at] | (key[at + 1] << 8) | (key[at + 2] << 16) | (key[at + 3] << 24);

@@ -1,7 +1,8 @@
 // The JavaScript client for Skein, over the public HTTP interface (docs/http/).
 //
 // Read in this order: client, table, router (routing and retries), pool (connections), batch,
-// transaction, cache, scan, watch, query, large, json, model, schema, apps, lock.
+// transaction, run, buffer, range-reads, cache, scan, watch, query, large, json, model, schema,
+// apps, lock.
 
 export { Batch } from "./batch.js";
 export { Client, connect } from "./client.js";

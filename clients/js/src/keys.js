@@ -11,6 +11,11 @@ import { Invalid } from "./errors.js";
  * @property {Key} [prefix] Only keys with this prefix.
  */
 
+/** The end is exclusive. @typedef {{start: Uint8Array, end: Uint8Array | undefined}} Bounds */
+
+/** The names of the options in a `Range`. */
+export const RANGE = ["from", "to", "prefix"];
+
 const KEY_BYTES_MAX = 16 << 10;
 
 const encoder = new TextEncoder();
@@ -60,11 +65,14 @@ export function spell(bytes) {
   return text;
 }
 
-/** The fields that name a row in a batch. @param {string} table @param {Uint8Array} bytes */
-export function rowMembers(table, bytes) {
+/** A key as a field of a batch. @param {string} name @param {Uint8Array} bytes */
+export function keyMember(name, bytes) {
   const key = keyOf(bytes);
-  return typeof key === "string" ? { table, key } : { table, keyBase64: bytes.toBase64() };
+  return typeof key === "string" ? { [name]: key } : { [`${name}Base64`]: bytes.toBase64() };
 }
+
+/** The fields that name a row in a batch. @param {string} table @param {Uint8Array} bytes */
+export const rowMembers = (table, bytes) => ({ table, ...keyMember("key", bytes) });
 
 /** One string for each row, for use in maps. @param {string} table @param {Uint8Array} key */
 export const rowName = (table, key) => `${table}/${spell(key)}`;
@@ -85,21 +93,41 @@ function afterPrefix(prefix) {
   return end;
 }
 
+/** The lowest key above this one, if there is one. @param {Uint8Array} key */
+export const keyAfter = (key) =>
+  key.length < KEY_BYTES_MAX ? Uint8Array.of(...key, 0) : afterPrefix(key);
+
 /** The range with just this key. @param {Key} key @returns {Range} */
 export function rangeOfKey(key) {
   const from = keyBytes(key);
-  return { from, to: from.length < KEY_BYTES_MAX ? Uint8Array.of(...from, 0) : afterPrefix(from) };
+  return { from, to: keyAfter(from) };
 }
 
-/** @param {Range} range @returns {{start: Uint8Array, end: Uint8Array | undefined}} */
+/** @param {Range} range @returns {Bounds} */
 export function bounds({ from = "", to, prefix = "" }) {
-  let start = keyBytes(from);
-  let end = to === undefined ? undefined : keyBytes(to);
-  const first = keyBytes(prefix);
-  const after = afterPrefix(first);
-  if (compare(start, first) < 0) start = first;
-  if (after && (!end || compare(after, end) < 0)) end = after;
+  const [first, end] = [keyBytes(prefix), to === undefined ? undefined : keyBytes(to)];
+  return intersection({ start: keyBytes(from), end }, { start: first, end: afterPrefix(first) });
+}
+
+/** @param {Bounds} a @param {Bounds} b @returns {Bounds} */
+export function intersection(a, b) {
+  const start = compare(a.start, b.start) < 0 ? b.start : a.start;
+  const end = b.end && (!a.end || compare(b.end, a.end) < 0) ? b.end : a.end;
   return { start, end: end && compare(end, start) < 0 ? start : end };
+}
+
+/** @param {Bounds} keys @param {Uint8Array} key */
+export const contains = ({ start, end }, key) =>
+  compare(start, key) <= 0 && (!end || compare(key, end) < 0);
+
+/** @param {Bounds} keys */
+export const isEmpty = (keys) => !contains(keys, keys.start);
+
+/** The parts of `keys` outside `other`. @param {Bounds} keys @param {Bounds} other */
+export function without(keys, { start, end }) {
+  const parts = [intersection(keys, { start: keys.start, end: start })];
+  if (end) parts.push(intersection(keys, { start: end, end: undefined }));
+  return parts.filter((part) => !isEmpty(part));
 }
 
 /**

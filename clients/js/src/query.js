@@ -1,14 +1,17 @@
-// Index queries. All pages come from one snapshot, and any peer can serve them.
+// Index queries.
 
-import { Invalid, Unusable, describe } from "./errors.js";
-import { parse } from "./json.js";
-import { query, textOf } from "./keys.js";
+import { Invalid } from "./errors.js";
+import { bounds, query } from "./keys.js";
 import { decodeRow } from "./model.js";
+import { PAGE_ROWS, readPage } from "./pages.js";
+import { queryIn } from "./range-reads.js";
 import { positive } from "./router.js";
-import { jsonOf, microsOf, parseRow, whole } from "./values.js";
+import { jsonOf, microsOf, whole } from "./values.js";
 
 /** @import { ExactNumber } from "./json.js" */
+/** @import { Key } from "./keys.js" */
 /** @import { Router, TableName } from "./router.js" */
+/** @import { Run } from "./run.js" */
 /** @import { ReadOptions } from "./table.js" */
 /** @import { ExistingRow, Instant } from "./values.js" */
 
@@ -22,13 +25,12 @@ import { jsonOf, microsOf, parseRow, whole } from "./values.js";
  * @property {Term | Term[]} [is] The value to match. An array field must contain all those given.
  * @property {Term} [from] Inclusive lower bound.
  * @property {Term} [to] Exclusive upper bound.
+ * @property {Key} [prefix] Only rows whose keys have this prefix.
  * @property {boolean} [reverse] The highest value comes first.
  * @property {number} [limit] Maximum row count.
  */
 
 /** In a query, `timeout` applies to each page. @typedef {Terms & ReadOptions} QueryOptions */
-
-const PAGE_ROWS = 500;
 
 /** @param {unknown} value */
 function term(value) {
@@ -43,66 +45,74 @@ function term(value) {
  */
 export class Query {
   #router;
-  #table;
+  #run;
+  #range;
   #options;
   #params;
 
   /**
-   * Use `table.query`.
+   * Use `table.query` or `tx.query`.
    * @param {Router} router @param {TableName} table @param {string} index
-   * @param {QueryOptions} options
+   * @param {QueryOptions} options @param {Run} [run]
    */
-  constructor(router, table, index, options) {
-    const { is, from, to, reverse, at, limit = PAGE_ROWS } = options;
+  constructor(router, table, index, options, run) {
+    const { is, prefix, reverse, at, limit = 1 } = options;
+    positive("limit", whole("limit", limit));
     // An `is` that is undefined or empty by mistake must not select all rows.
-    const equal = "is" in options ? [is].flat().map((it) => query({ is: term(it) })) : [];
+    const equal = "is" in options ? [is].flat().map(term) : [];
     if (Array.isArray(is) && is.length === 0) throw new Invalid("`is` must not be empty");
+    const [from, to] = [options.from, options.to].map((it) => (it === undefined ? it : term(it)));
+    const keys = bounds({ prefix });
     const others = query({
       by: index,
-      from: from === undefined ? undefined : term(from),
-      to: to === undefined ? undefined : term(to),
+      from,
+      to,
+      prefix: keys.start.length > 0 ? keys.start : undefined,
       reverse: reverse ? "" : undefined,
       until: microsOf("at", at),
-      limit: Math.min(positive("limit", whole("limit", limit)), PAGE_ROWS),
     });
+    const fields = {
+      by: JSON.stringify(index),
+      ...(equal.length > 0 && { is: `[${equal}]` }),
+      ...(from && { from }),
+      ...(to && { to }),
+    };
     this.#router = router;
-    this.#table = table;
+    this.#run = run;
+    this.#range = { op: "hold", table, keys, index: fields };
     this.#options = { ...options };
-    this.#params = [others, ...equal].join("&");
+    this.#params = [others, ...equal.map((it) => query({ is: it }))].join("&");
   }
 
   /** All rows. */
-  async toArray() {
-    const rows = [];
-    for await (const row of this) rows.push(row);
-    return rows;
+  toArray() {
+    return Array.fromAsync(this.#rows(this.#options.limit));
+  }
+
+  /** The first row, if there is one. */
+  async first() {
+    return (await Array.fromAsync(this.#rows(1))).at(0);
+  }
+
+  [Symbol.asyncIterator]() {
+    return this.#rows(this.#options.limit);
   }
 
   /** @returns {AsyncGenerator<R, void>} */
-  async *[Symbol.asyncIterator]() {
-    const [router, options] = [this.#router, this.#options];
-    const headers = { accept: "application/x-ndjson" };
-    let left = options.limit ?? Infinity;
-    for (let /** @type {string | undefined} */ page = this.#params; page; ) {
-      const call = { method: "GET", path: `${this.#table.path}?${page}`, headers };
-      const response = await router.ask(call, undefined, router.limit(options));
-      if (response.status !== 200) throw response.error();
-      const readTime = response.time("read-txclock");
-      for (const line of textOf(response.body).split("\n").filter(Boolean)) {
+  async *#rows(left = Infinity) {
+    const [router, range, options] = [this.#router, this.#range, this.#options];
+    const run =
+      this.#run ?? (await router.scopes.joined([range.table], options.at, router.limit(options)));
+    if (run) return yield* /** @type {any} */ (queryIn(run, range, this.#params, left));
+    for (let /** @type {string | undefined} */ params = this.#params; params; ) {
+      const given = { limit: Math.min(left, PAGE_ROWS) };
+      const page = await readPage(router, range, params, given, router.limit(options));
+      for (const row of page.rows) {
         options.signal?.throwIfAborted();
-        yield /** @type {R} */ (await decodeRow(this.#table, rowIn(line, readTime)));
+        yield /** @type {R} */ (await decodeRow(range.table, row));
         if (--left === 0) return;
       }
-      page = response.header("link")?.match(/\?([^>]*)>; *rel="next"/)?.[1];
+      params = page.next;
     }
-  }
-}
-
-/** @param {string} line @param {number} readTime */
-function rowIn(line, readTime) {
-  try {
-    return parseRow(line, parse(line), readTime);
-  } catch (error) {
-    throw new Unusable(`a peer sent an invalid row: ${describe(error)}`);
   }
 }

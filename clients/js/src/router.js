@@ -9,14 +9,18 @@
 import { Fault } from "./response.js";
 import { Cache } from "./cache.js";
 import { Aborted, Invalid, OutcomeUnknown, Unavailable, describe } from "./errors.js";
-import { anchorOf, randomId, rowHash } from "./hash.js";
+import { anchorOf, partitionKey, randomId, rowHash } from "./hash.js";
+import { Scopes } from "./joining.js";
+import { bounds, without } from "./keys.js";
 import { findAdminPort } from "./ports.js";
 import { Topology } from "./topology.js";
 import { Backoff, Semaphore, now, sleep } from "./waiting.js";
 
 /** @import { HttpResponse } from "./response.js" */
+/** @import { Bounds } from "./keys.js" */
 /** @import { Model } from "./model.js" */
 /** @import { Pool } from "./pool.js" */
+/** @import { Claim } from "./transaction.js" */
 /** @import { Call } from "./transport.js" */
 
 /**
@@ -72,6 +76,9 @@ export class Router {
   topology = new Topology();
   /** The highest version or read timestamp received. */
   seen = 0;
+  scopes = new Scopes();
+  /** @type {Set<Claim>} */
+  claims = new Set();
   #contacts;
   #adminUrl;
   #permits;
@@ -108,10 +115,25 @@ export class Router {
     return this.#clock.time + 1000 * (now() - this.#clock.at);
   }
 
+  /** Undefined if the topology lacks the name. @param {TableName} table */
+  idOf(table) {
+    return table.id ?? this.topology.tables.get(table.name);
+  }
+
   /** Undefined if the table ID is unknown. @param {TableName} table @param {Uint8Array} key */
   hashOf(table, key) {
-    const id = table.id ?? this.topology.tables.get(table.name);
+    const id = this.idOf(table);
     return id === undefined ? undefined : rowHash(id, key);
+  }
+
+  /**
+   * The hash of all rows in a range, if it is known to lie within one partition.
+   * @param {TableName} table @param {Bounds} keys
+   */
+  partitionOf(table, keys) {
+    const prefix = partitionKey(this.idOf(table) ?? 0n, keys.start);
+    const isWithin = prefix && without(keys, bounds({ prefix })).length === 0;
+    return isWithin ? this.hashOf(table, prefix) : undefined;
   }
 
   /** Reports that the topology seems to be out of date. */

@@ -7,6 +7,7 @@ import { parse } from "./json.js";
 import { bounds, compare, keyBytes, query } from "./keys.js";
 import { decodeRow } from "./model.js";
 import { TERMINATED_LINES } from "./pool.js";
+import { scanIn } from "./range-reads.js";
 import { settledTime } from "./reads.js";
 import { positive } from "./router.js";
 import { microsOf, parseRow, whole } from "./values.js";
@@ -14,6 +15,7 @@ import { Backoff, now, onAbort, sleep } from "./waiting.js";
 
 /** @import { Key, Range } from "./keys.js" */
 /** @import { CallOptions, Router, TableName } from "./router.js" */
+/** @import { Run } from "./run.js" */
 /** @import { AnyRow, ExistingRow, Row, Timestamp } from "./values.js" */
 
 /**
@@ -86,12 +88,13 @@ export class Scan {
   #options;
   #range;
   #latest;
+  #run;
 
   /**
-   * Use `table.scan`.
-   * @param {Router} router @param {TableName} table @param {ScanOptions} options
+   * Use `table.scan` or `tx.scan`.
+   * @param {Router} router @param {TableName} table @param {ScanOptions} options @param {Run} [run]
    */
-  constructor(router, table, options) {
+  constructor(router, table, options, run) {
     const { slices = 1, limit = 1, pick = "latest" } = options;
     if (!Number.isInteger(Math.log2(slices)) || slices < 1 || slices > SLICES_MAX) {
       throw new Invalid(`slices must be a power of two from 1 to ${SLICES_MAX}, not ${slices}`);
@@ -103,6 +106,7 @@ export class Scan {
     }
     this.#router = router;
     this.#table = table;
+    this.#run = run;
     this.#options = { ...options, since: microsOf("since", options.since) };
     this.#range = bounds(options);
     /** The timestamp of the snapshot, once the loop has begun. @type {number | undefined} */
@@ -116,13 +120,36 @@ export class Scan {
     return rows;
   }
 
+  /** The first row, if there is one. @returns {Promise<R | undefined>} */
+  async first() {
+    const options = { ...this.#options, slices: 1, limit: 1 };
+    const head = new Scan(this.#router, this.#table, options, this.#run);
+    head.time = this.time;
+    const [row] = await head.toArray();
+    this.time ??= head.time;
+    return /** @type {R | undefined} */ (row);
+  }
+
+  /** The attempt that this scan must use, if any. */
+  async #joined() {
+    const [{ scopes }, { at, since, params }] = [this.#router, this.#options];
+    const limit = this.#router.limit(this.#options);
+    if (at === undefined && (since || params || !this.#latest || this.time !== undefined)) {
+      const what = this.time === undefined ? "a scan with since, pick or params" : "an earlier scan";
+      await scopes.forbid(what, limit, "use tx.scan, or pass `at`");
+    }
+    return scopes.joined([this.#table], at, limit);
+  }
+
   /** @returns {AsyncGenerator<R, void>} */
   async *[Symbol.asyncIterator]() {
     const [router, options] = [this.#router, this.#options];
     const { signal, slices = 1, since } = options;
+    const run = this.#run ?? (await this.#joined());
+    if (run) return yield* /** @type {any} */ (scanIn(run, this.#table, this.#range, options));
     if (this.time === undefined) {
       const limit = router.limit(options);
-      const time = await settledTime(router, this.#table, this.#range.start, limit, since);
+      const time = await settledTime(router, this.#table, this.#range, limit, since);
       this.time ??= time;
     }
     const stop = new AbortController();
@@ -158,7 +185,8 @@ export class Scan {
     let page;
     let [tried, backoff, deadline] = [0, new Backoff(), now() + positive("timeout", timeout)];
     for (;;) {
-      const order = router.order(slices >= router.topology.cohorts.length ? slice : undefined);
+      const hash = slices >= router.topology.cohorts.length ? slice : undefined;
+      const order = router.order(router.partitionOf(this.#table, this.#range) ?? hash);
       const address = order[tried++ % order.length];
       const path = `${this.#table.path}?${page ?? this.#query(slice, last, left)}`;
       const millis = Math.min(silence, deadline - now());

@@ -23,6 +23,8 @@ import { Backoff, now, sleep } from "./waiting.js";
  * @property {Indexes} [unique] Unique indexes.
  * @property {string | number} [ttl] The default TTL: seconds, `"30m"` or `"30m idle"`.
  * @property {string | number} [retain] The history retention: seconds, `"7d"` or `"forever"`.
+ * @property {string} [partition] A separator such as `"/"`. Rows whose keys agree up to the first
+ *   one are stored together.
  * @property {boolean} [existOk] Accepts an existing table if it has all the given settings.
  */
 
@@ -128,8 +130,9 @@ async function awaitIndex(router, { id, indexes }, index, limit) {
 
 /** @param {Router} router @param {TableName} table @param {TableSettings & CallOptions} options */
 export async function createTable(router, { name, id }, options) {
-  const names = ["indexes", "unique", "ttl", "retain", "existOk", "model", "signal", "timeout"];
-  const limit = router.limit(checkOptions(options, ...names));
+  const names = ["indexes", "unique", "ttl", "retain", "partition", "existOk", "model"];
+  const limit = router.limit(checkOptions(options, ...names, "signal", "timeout"));
+  const { partition } = options;
   if (id !== undefined) throw new Invalid("createTable needs a name, not an ID");
   const [index, unique] = [pointersOf(options.indexes), pointersOf(options.unique)];
   const [expire, retain] = [options.ttl, options.retain].map((it) =>
@@ -137,7 +140,7 @@ export async function createTable(router, { name, id }, options) {
   );
   let found = await inspect(router, name, limit).catch(unlessMissing);
   if (!found || !options.existOk) {
-    const call = request("PUT", name, { index, unique, expire, retain });
+    const call = request("PUT", name, { index, unique, expire, retain, partition });
     // For an existing table, this request only obtains the server's error.
     await change(router, call, limit, found ? undefined : "table-exists").catch((error) => {
       if (!options.existOk || error?.kind !== "table-exists") throw error;
@@ -147,7 +150,7 @@ export async function createTable(router, { name, id }, options) {
       throw unknownOutcome(error);
     });
   }
-  checkSettings(found, { expire, retain });
+  checkSettings(found, { expire, retain, partition });
   for (const [kind, pointers] of Object.entries({ index, unique })) {
     for (const [each, pointer] of Object.entries(pointers)) {
       checkSettings(found, { [`${kind} ${each}`]: pointer });

@@ -1,13 +1,15 @@
 // Tables, and the reads and writes of their rows.
 
-import { Invalid, OutcomeUnknown, Unusable } from "./errors.js";
+import { commit, rangeDeletion } from "./batch.js";
+import { Invalid, OutcomeUnknown } from "./errors.js";
 import { parse } from "./json.js";
-import { bounds, keyBytes, query, rangeOfKey, spell, textOf, utf8 } from "./keys.js";
+import { RANGE, bounds, keyBytes, query, rangeOfKey, spell, textOf, utf8 } from "./keys.js";
 import { download, upload } from "./large.js";
 import { Lock } from "./lock.js";
 import { checkModel, decodeRow, encodeValue } from "./model.js";
 import { Query } from "./query.js";
-import { read, readLatest, readMany, settledTime } from "./reads.js";
+import { countIn } from "./range-reads.js";
+import { read, readCount, readLatest, readMany, settledTime } from "./reads.js";
 import { Scan } from "./scan.js";
 import { createIndex, dropIndex } from "./schema.js";
 import { asOptions, checkOptions, checkReadOptions } from "./values.js";
@@ -56,8 +58,6 @@ import { Watch } from "./watch.js";
 /** @typedef {CallOptions & {at?: Timestamp}} ReadOptions */
 /** @typedef {Table<any, any, any>} AnyTable */
 
-const RANGE = ["from", "to", "prefix"];
-
 /** @param {string | number | bigint} name @returns {bigint | undefined} */
 function idOf(name) {
   if (typeof name === "string" && /^[A-Za-z_$][\w$]{0,255}$/.test(name)) return undefined;
@@ -100,7 +100,9 @@ export class Table {
   async get(key, options = {}) {
     checkReadOptions(options);
     const [router, bytes, at] = [this.#router, keyBytes(key), microsOf("at", options.at)];
-    const version = await read(router, this, bytes, at, router.limit(options));
+    const limit = router.limit(options);
+    const run = await router.scopes.joined([this], at, limit);
+    const version = await (run?.get(this, bytes) ?? read(router, this, bytes, at, limit));
     return decodeRow(this, rowOf(bytes, version));
   }
 
@@ -147,6 +149,16 @@ export class Table {
    */
   async delete(key, options = {}) {
     return this.#replace("DELETE", key, undefined, options);
+  }
+
+  /**
+   * Deletes all rows of a range at one timestamp.
+   * @param {Range & CallOptions & Conditions} options
+   */
+  async deleteRange(options) {
+    checkOptions(options, ...RANGE, "unchanged", "id", "signal", "timeout");
+    const [router, ops] = [this.#router, [rangeDeletion(this, options)]];
+    return commit(router, ops, conditionOf(options), router.limit(options), options.id);
   }
 
   /**
@@ -213,6 +225,10 @@ export class Table {
    */
   async download(key, options = {}) {
     checkReadOptions(options);
+    if (options.at === undefined) {
+      const limit = this.#router.limit(options);
+      await this.#router.scopes.forbid("download", limit, "use tx.get, or pass `at`");
+    }
     return download(this.#router, this, keyBytes(key), options);
   }
 
@@ -223,7 +239,7 @@ export class Table {
   query(index, options = {}) {
     // `query("email", missing)` must not return every row.
     if (arguments.length > 1) asOptions(arguments[1]);
-    checkReadOptions(options, "is", "from", "to", "reverse", "limit");
+    checkReadOptions(options, "is", "from", "to", "prefix", "reverse", "limit");
     return new Query(this.#router, this, index, options);
   }
 
@@ -252,20 +268,16 @@ export class Table {
   /** Counts rows. @param {Range & ReadOptions} [options] @returns {Promise<number>} */
   async count(options = {}) {
     checkReadOptions(options, ...RANGE);
-    const { start, end } = bounds(options);
-    const params = query({ count: "", key: start, end, until: microsOf("at", options.at) });
-    const call = { method: "GET", path: `${this.path}?${params}` };
-    const response = await this.#router.ask(call, undefined, this.#router.limit(options));
-    if (response.status !== 200) throw response.error();
-    const count = response.json()?.count;
-    if (typeof count !== "number") throw new Unusable("a peer sent a response without a count");
-    return count;
+    const [router, keys, at] = [this.#router, bounds(options), microsOf("at", options.at)];
+    const limit = router.limit(options);
+    const run = await router.scopes.joined([this], at, limit);
+    return run ? countIn(run, this, keys) : (await readCount(router, this, keys, at, limit)).count;
   }
 
   /** A timestamp that includes every acknowledged write. @param {CallOptions} [options] */
   async now(options = {}) {
     checkOptions(options, "signal", "timeout");
-    return settledTime(this.#router, this, new Uint8Array(), this.#router.limit(options));
+    return settledTime(this.#router, this, bounds({}), this.#router.limit(options));
   }
 
   /** Streams every change exactly once. @param {WatchOptions} [options] @returns {Watch<T, K>} */
@@ -318,6 +330,7 @@ export class Table {
    * @param {WriteOptions} options @param {Binary} [body]
    */
   #write(method, key, params, options, body) {
+    this.#router.scopes.noteWrite(this);
     const own = ["min", "max", "at", "create"].filter((name) => name in params);
     const { expires } = checkOptions(options, "unchanged", "expires", "id", "signal", "timeout", ...own);
     const headers = {

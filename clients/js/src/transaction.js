@@ -1,215 +1,53 @@
-// Optimistic transactions: read one snapshot, decide, and write if none of the rows has changed.
+// Transactions: the handle that their function uses, and their retries.
 //
-// An attempt's reads are all valid from their latest version to their earliest read timestamp. The
-// commit is conditional on the end of that interval, and holds every row that was only read.
-//
-// A read-only attempt must see all writes acknowledged before it began, which it validates by
-// rereading its rows. If they have changed, the next attempt reads at a timestamp that covers all
-// cohorts, and needs no validation.
+// Exponential backoff alone favours new transactions, so the pauses shrink again with age. After
+// two conflicts, an attempt also claims what the previous one has read, and the client's younger
+// transactions wait before they write to it. As in wait-die locking (Rosenkrantz et al., 1978), age
+// orders the waits, so there is no deadlock.
 
-import { checkTable, commit } from "./batch.js";
-import { knownFrom } from "./cache.js";
-import { Collision, Contention, HistoryGone, Invalid, Stale } from "./errors.js";
-import { keyBytes, rowName } from "./keys.js";
+import { addition, checkTable, jsonPatching, merging, rangeDeletion } from "./batch.js";
+import { Contention, HistoryGone } from "./errors.js";
+import { RANGE, bounds, keyBytes } from "./keys.js";
 import { decodeRow, encodeValue } from "./model.js";
-import { read, settledTime } from "./reads.js";
-import { afterSeen, positive } from "./router.js";
-import { checkOptions, expiryOf, rowOf } from "./values.js";
+import { Query } from "./query.js";
+import { countIn } from "./range-reads.js";
+import { positive } from "./router.js";
+import { Run } from "./run.js";
+import { Scan } from "./scan.js";
+import { asOptions, checkOptions, expiryOf, rowOf } from "./values.js";
 import { Backoff, now, sleep } from "./waiting.js";
 
 /** @import { Op } from "./batch.js" */
-/** @import { Key } from "./keys.js" */
-/** @import { CallOptions, Limit, Router, TableName } from "./router.js" */
-/** @import { AnyTable, Expiry, Table } from "./table.js" */
-/** @import { RawJson, Row, Version } from "./values.js" */
+/** @import { Key, Range } from "./keys.js" */
+/** @import { Terms } from "./query.js" */
+/** @import { CallOptions, Limit, Router } from "./router.js" */
+/** @import { AddOptions, AnyTable, Creation, Expiry, Table } from "./table.js" */
+/** @import { ExistingRow, RawJson, Row } from "./values.js" */
 
 /**
  * @typedef {object} RunOptions
- * @property {number} [tries] Maximum attempts; 16 by default. A read-only transaction may take one
- *   more, which succeeds.
+ * @property {number} [tries] Maximum attempts; by default, only the timeout limits them. A
+ *   read-only transaction may take one more, which succeeds.
  * @property {number} [maxAge] The maximum age in ms of cached rows in the first attempt. Writes
  *   remain correct, but a read-only transaction may return data this stale.
  */
 
 /** @typedef {CallOptions & RunOptions} TransactOptions */
 
-/** The concurrency of read validation. */
-const LOOKS_AT_ONCE = 16;
+/** The previous attempt of a transaction, and the end of the current one.
+ * @typedef {{ticket: number, previous: Run, end: Promise<unknown>}} Claim */
 
-/** One attempt at a transaction. */
-export class Run {
-  #router;
-  #limit;
-  #maxAge;
-  #settled;
-  /** Both ends are inclusive. @type {{from: number, to: number} | undefined} */
-  #span;
-  /** The first read, which fixes the snapshot. @type {Promise<unknown> | undefined} */
-  #first;
-  /** @type {Map<string, {table: TableName, key: Uint8Array, version: Version}>} */
-  #reads = new Map();
-  /** @type {Map<string, Op>} */
-  #writes = new Map();
-  /** The error for the first write that cannot be committed. @type {Error | undefined} */
-  #failure;
-  /** The history no longer has a row at the timestamp of the snapshot. */
-  overtaken = false;
-  /** The snapshot predates a lock that guards this attempt. */
-  predatesLock = false;
-  done = false;
+const CONFLICTS_BEFORE_CLAIM = 2;
+const PAUSE_MAX = 1000;
+/** Over this many ms, a transaction's pauses shrink to the fraction `YOUTH_MIN`. */
+const OLD_AGE = 5000;
+const YOUTH_MIN = 0.01;
+/** After so many attempts, a snapshot that leaves the history is the caller's problem. */
+const OVERTAKEN_TRIES = 16;
+/** A retry just before the timeout gets this many ms, so that its outcome is known. */
+const RETRY_MIN = 1000;
 
-  /** @param {Router} router @param {Limit} limit @param {number} maxAge @param {boolean} settled */
-  constructor(router, limit, maxAge, settled) {
-    this.#router = router;
-    this.#limit = limit;
-    this.#maxAge = maxAge;
-    this.#settled = settled;
-  }
-
-  /** Whether the rows that were read and the locks were never valid together. */
-  get torn() {
-    return this.predatesLock || (this.#span !== undefined && this.#span.to < this.#span.from);
-  }
-
-  /** @param {TableName} table @param {Uint8Array} key @returns {Promise<Version>} */
-  async get(table, key) {
-    this.#checkOpen();
-    const name = rowName(table.name, key);
-    const own = this.#writes.get(name);
-    if (own) return { content: await own.content, time: 0, readTime: this.#span?.to ?? 0 };
-    // If the first read fails, its caller gets the error, and another read takes its place.
-    while (this.#first) await this.#first.catch(() => {});
-    const known = this.#reads.get(name);
-    if (known) return known.version;
-    if (!this.#span) {
-      const first = this.#begin(table, key).then((version) => this.#note(table, key, version));
-      return (this.#first = first.finally(() => (this.#first = undefined)));
-    }
-    const { from, to } = this.#span;
-    const cached = this.#cached(table, key);
-    if (cached && Math.max(from, knownFrom(cached)) <= Math.min(to, cached.readTime)) {
-      return this.#note(table, key, cached);
-    }
-    try {
-      return this.#note(table, key, await read(this.#router, table, key, to, this.#limit));
-    } catch (error) {
-      this.overtaken ||= error instanceof HistoryGone;
-      throw error;
-    }
-  }
-
-  /** @param {Op} write */
-  write(write) {
-    this.#checkOpen();
-    const name = rowName(write.table.name, write.key);
-    const before = this.#writes.get(name)?.op;
-    if (before === "create" && write.op === "delete") {
-      // Nothing is left to write, but the row must not have existed. If it did, the creation stays
-      // and fails.
-      const found = this.#reads.get(name);
-      const why = "cannot create and then delete a row without reading it first";
-      if (!found) this.#failure ??= new Invalid(why);
-      else if (!found.version.content) this.#writes.delete(name);
-      return;
-    }
-    if (write.op === "create" && before && before !== "delete") {
-      const detail = `this transaction has already written row ${name}`;
-      const refusal = { status: 409, kind: "collision", detail, requestId: "", problem: {} };
-      this.#failure ??= new Collision(refusal);
-      return;
-    }
-    const relative = /^\s*(?:keep|(.+)\sif-new)\s*$/.exec(String(write.expires));
-    // These TTL modes refer to this transaction's earlier write, which is never sent.
-    if (before && relative) {
-      write.expires = before === "delete" ? relative[1] : this.#writes.get(name)?.expires;
-    }
-    if (before === "create") write.op = "create";
-    if (before === "delete" && write.op === "create") write.op = "update";
-    this.#writes.set(name, write);
-  }
-
-  /** @returns {Promise<"committed" | "conflict" | "unproven">} */
-  async commit() {
-    if (this.torn) return "conflict";
-    if (this.#failure) throw this.#failure;
-    if (this.#writes.size === 0) return (await this.#isCurrent()) ? "committed" : "unproven";
-    const ops = [...this.#writes.values()];
-    for (const [name, { table, key }] of this.#reads) {
-      if (!this.#writes.has(name)) ops.push({ op: "hold", table, key });
-    }
-    // If all rows to create were read as missing, a collision comes from a concurrent write.
-    const wereMissing = [...this.#writes].every(([name, { op }]) => {
-      const found = this.#reads.get(name);
-      return op !== "create" || (found && !found.version.content);
-    });
-    try {
-      await commit(this.#router, ops, this.#span?.to, this.#limit);
-      return "committed";
-    } catch (error) {
-      if (error instanceof Stale || (error instanceof Collision && wereMissing)) return "conflict";
-      throw error;
-    }
-  }
-
-  #checkOpen() {
-    if (this.done) throw new Invalid("the transaction has ended; await all its work inside it");
-  }
-
-  /** @param {TableName} table @param {Uint8Array} key */
-  #cached(table, key) {
-    const cached = this.#maxAge > 0 ? this.#router.cache.get(table.name, key) : undefined;
-    const oldest = this.#router.aboutNow() - 1000 * this.#maxAge;
-    return cached && cached.readTime >= oldest ? cached : undefined;
-  }
-
-  /** @param {TableName} table @param {Uint8Array} key */
-  async #begin(table, key) {
-    const [router, limit] = [this.#router, this.#limit];
-    const cached = this.#cached(table, key);
-    if (cached) return cached;
-    if (this.#settled) {
-      return read(router, table, key, await settledTime(router, table, key, limit), limit);
-    }
-    // The client may have seen rows of another cohort whose clock is ahead of this one's.
-    const { seen } = router;
-    const version = await read(router, table, key, undefined, limit);
-    const time = afterSeen(version.readTime, seen);
-    return time === version.readTime ? version : read(router, table, key, time, limit);
-  }
-
-  /**
-   * Records a read. If two reads of a row overlap, the first one counts.
-   * @param {TableName} table @param {Uint8Array} key @param {Version} version
-   */
-  #note(table, key, version) {
-    const name = rowName(table.name, key);
-    const known = this.#reads.get(name);
-    if (known) return known.version;
-    this.#span = {
-      from: Math.max(this.#span?.from ?? 0, knownFrom(version)),
-      to: Math.min(this.#span?.to ?? Infinity, version.readTime),
-    };
-    this.#reads.set(name, { table, key, version });
-    return version;
-  }
-
-  /** Validates the reads, since another cohort's clock may be ahead of the first row's. */
-  async #isCurrent() {
-    if (this.#settled || this.#maxAge > 0 || this.#reads.size < 2) return true;
-    const left = [...this.#reads.values()];
-    let current = true;
-    const look = async () => {
-      for (let row; current && (row = left.pop()); ) {
-        const found = await read(this.#router, row.table, row.key, undefined, this.#limit);
-        // A purged tombstone has no timestamp.
-        const isGone = row.version.content && !found.content;
-        if (found.time > row.version.time || isGone) current = false;
-      }
-    };
-    await Promise.all(Array.from({ length: LOOKS_AT_ONCE }, look));
-    return current;
-  }
-}
+let transactions = 0;
 
 /** Gives locks access to the attempt. @type {(tx: Transaction) => Run} */
 export let runOf;
@@ -236,6 +74,48 @@ export class Transaction {
   async get(table, key) {
     const bytes = keyBytes(key);
     return decodeRow(table, rowOf(bytes, await this.#run.get(checkTable(table), bytes)));
+  }
+
+  /**
+   * Reads rows with one request, and returns them in the order of the keys.
+   * @template T
+   * @template {Key} K
+   * @param {Table<T, K, any>} table @param {NoInfer<K>[]} keys @returns {Promise<Row<T, K>[]>}
+   */
+  async getMany(table, keys) {
+    return this.#run.getRows(keys.map((key) => [checkTable(table), keyBytes(key)]));
+  }
+
+  /**
+   * Scans a range, and holds it as far as its rows are read.
+   * @template T
+   * @template {Key} K
+   * @param {Table<T, K, any>} table @param {Range & {reverse?: boolean, limit?: number}} [options]
+   * @returns {Scan<ExistingRow<T, K>>}
+   */
+  scan(table, options = {}) {
+    checkOptions(options, ...RANGE, "reverse", "limit");
+    return new Scan(this.#run.router, checkTable(table), options, this.#run);
+  }
+
+  /**
+   * Queries an index, and holds the result as far as it is read. Reading it throws `Invalid` if
+   * the transaction has written a value under `prefix`.
+   * @template T
+   * @template {Key} K
+   * @param {Table<T, K, any>} table @param {string} index @param {Terms} [options]
+   * @returns {Query<ExistingRow<T, K>>}
+   */
+  query(table, index, options = {}) {
+    // `query(users, "email", missing)` must not return every row.
+    if (arguments.length > 2) asOptions(arguments[2]);
+    checkOptions(options, "is", "from", "to", "prefix", "reverse", "limit");
+    return new Query(this.#run.router, checkTable(table), index, options, this.#run);
+  }
+
+  /** Counts rows, and holds the whole range. @param {AnyTable} table @param {Range} [range] */
+  async count(table, range = {}) {
+    return countIn(this.#run, checkTable(table), bounds(checkOptions(range, ...RANGE)));
   }
 
   /**
@@ -269,10 +149,62 @@ export class Transaction {
     this.#write("delete", table, key, {});
   }
 
+  /**
+   * Deletes all rows of a range, except those that the transaction writes afterwards.
+   * @param {AnyTable} table @param {Range} range
+   */
+  deleteRange(table, range) {
+    this.#buffer.deleteRange(rangeDeletion(table, checkOptions(range, ...RANGE)));
+  }
+
+  /**
+   * Like `table.add`, at the commit. Unless the row is read, it cannot conflict.
+   * @param {AnyTable} table @param {Key} key @param {number | bigint} by
+   * @param {AddOptions & Creation & Expiry} [options]
+   */
+  add(table, key, by, options = {}) {
+    this.#buffer.change(addition(table, key, by, options));
+  }
+
+  /**
+   * Like `table.patch`, at the commit. Unless the row is read, it cannot conflict.
+   * @param {AnyTable} table @param {Key} key @param {object} patch
+   * @param {Creation & Expiry} [options]
+   */
+  patch(table, key, patch, options = {}) {
+    this.#buffer.change(merging(table, key, patch, options));
+  }
+
+  /**
+   * Like `table.jsonPatch`, at the commit. The transaction cannot read the result.
+   * @param {AnyTable} table @param {Key} key @param {object[] | RawJson} steps
+   * @param {Expiry} [options]
+   */
+  jsonPatch(table, key, steps, options = {}) {
+    this.#buffer.change(jsonPatching(table, key, steps, options));
+  }
+
+  get #buffer() {
+    this.#run.checkOpen();
+    return this.#run.buffer;
+  }
+
   /** @param {string} op @param {AnyTable} table @param {Key} key @param {Partial<Op>} rest */
   #write(op, table, key, rest) {
-    this.#run.write({ ...rest, op, table: checkTable(table), key: keyBytes(key) });
+    this.#buffer.write({ ...rest, op, table: checkTable(table), key: keyBytes(key) });
   }
+}
+
+/**
+ * Waits for the older attempts that this commit would fail, for at most half of the time left.
+ * @param {Run} run @param {number} ticket @param {Limit} limit
+ */
+async function giveWay(run, ticket, { deadline, signal }) {
+  const claims = [...run.router.claims];
+  const older = claims.filter((it) => it.ticket < ticket && run.hits(it.previous));
+  if (older.length === 0) return;
+  const ends = Promise.all(older.map(({ end }) => end));
+  await sleep((deadline - now()) / 2, signal, (wake) => ends.then(wake));
 }
 
 /**
@@ -282,30 +214,49 @@ export class Transaction {
  */
 export async function transact(router, body, options) {
   const limit = router.limit(checkOptions(options, "tries", "maxAge", "signal", "timeout"));
-  const backoff = new Backoff(4, 250);
-  let tries = positive("tries", options.tries ?? 16);
+  const [ticket, created, timeout] = [transactions++, now(), limit.deadline - now()];
+  const tries = positive("tries", options.tries ?? Infinity);
+  if (router.scopes.mayEnclose) {
+    await router.scopes.forbid("another transaction", limit, "pass tx to the inner function");
+  }
   let settled = false;
+  /** @type {Run | undefined} */
+  let previous;
   for (let number = 1; ; number++) {
     router.pool.check(limit.signal);
-    const run = new Run(router, limit, number === 1 ? (options.maxAge ?? 0) : 0, settled);
-    let returned;
+    const begun = now();
+    const deadline = Math.max(limit.deadline, previous ? begun + Math.min(timeout, RETRY_MIN) : 0);
+    const maxAge = previous ? 0 : (options.maxAge ?? 0);
+    const run = new Run(router, { ...limit, deadline }, maxAge, settled);
+    const { promise: end, resolve } = Promise.withResolvers();
+    const claim = { ticket, previous: previous ?? run, end };
+    if (number > CONFLICTS_BEFORE_CLAIM) router.claims.add(claim);
+    let outcome;
     try {
-      returned = { value: await body(new Transaction(run)) };
+      const value = await router.scopes.inside(run, () => body(new Transaction(run)));
+      run.done = true;
+      await giveWay(run, ticket, limit);
+      outcome = "undecided";
+      outcome = await run.commit();
+      if (outcome === "committed") return value;
     } catch (error) {
       // Ignore an error caused by an inconsistent snapshot.
-      if (!run.torn && !(run.overtaken && number < tries)) throw error;
+      const isOvertaken = outcome ? error instanceof HistoryGone : run.overtaken;
+      const mayRetry = number < Math.min(tries, OVERTAKEN_TRIES);
+      if (!(run.torn && !outcome) && !(isOvertaken && mayRetry)) throw error;
     } finally {
       run.done = true;
+      router.claims.delete(claim);
+      resolve(undefined);
     }
-    const outcome = returned && (await run.commit());
-    if (returned && outcome === "committed") return returned.value;
-    if (outcome === "unproven") {
-      settled = true;
-      tries = Math.max(tries, number + 1);
-      continue;
-    }
-    const pause = backoff.next();
-    if (number >= tries || now() + pause >= limit.deadline) throw new Contention(number);
-    await sleep(pause, limit.signal);
+    previous = run;
+    settled ||= outcome === "unproven";
+    if (outcome === "unproven") continue;
+    if (number >= tries || now() >= limit.deadline) throw new Contention(number);
+    // A browser's clock may be too coarse to measure an attempt.
+    const longest = Math.min(Math.max(now() - begun, 1) * 2 ** number, PAUSE_MAX);
+    const youth = Math.max(1 - (now() - created) / Math.min(timeout / 4, OLD_AGE), YOUTH_MIN);
+    const pause = new Backoff(longest * youth).next();
+    await sleep(Math.min(pause, limit.deadline - now()), limit.signal);
   }
 }

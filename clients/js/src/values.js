@@ -46,11 +46,12 @@ import { keyOf, utf8 } from "./keys.js";
  */
 
 /** @typedef {RawJson | Binary} Content */
+/** What a read can find in a row. @typedef {Content | Large | undefined} Stored */
 
 /**
  * A row before its value is parsed. Each caller gets its own parsed copy, which it may change.
  * @typedef {object} Version
- * @property {Content | undefined} content
+ * @property {Stored} content
  * @property {number} time
  * @property {number} readTime
  * @property {string} [author]
@@ -210,8 +211,14 @@ export function rowOf(key, { content, ...rest }) {
   return { key: keyOf(key), exists: content !== undefined, ...rest, value, text };
 }
 
-/** Parses or copies stored content. @param {Content} content @returns {any} */
+/** The inverse of `rowOf`. @param {AnyRow} row @returns {Version} */
+export function versionOf({ key: _key, exists: _exists, value, text, ...rest }) {
+  return { ...rest, content: text === undefined ? value : new RawJson(text) };
+}
+
+/** Parses or copies stored content. @param {Content | Large} content @returns {any} */
 export function valueOf(content) {
+  if (content instanceof Large) return content;
   if (content instanceof Binary) return new Binary(content.bytes.slice(), content.contentType);
   try {
     return parse(content.text);

@@ -91,14 +91,16 @@ export class Watch {
   async *batches() {
     const [router, table, options] = [this.#router, this.#table, this.#options];
     const { signal, params, onBreak, bufferBytes = 256 << 20 } = options;
-    const { start, end } = this.#range;
-    let since = options.since ?? (await settledTime(router, table, start, router.limit(options)));
+    const [range, limit] = [this.#range, router.limit(options)];
+    const { start, end } = range;
+    await router.scopes.forbid("a watch", limit);
+    let since = options.since ?? (await settledTime(router, table, range, limit));
     let [refusals, backoff] = [0, new Backoff(50, 1000)];
     /** Keeps the watch from continuing on another table. @type {string | undefined} */
     let tableId;
     const bind = (/** @type {string | undefined} */ id) => void (tableId ??= id);
     for (let tried = 0; ; tried++) {
-      const order = router.order(undefined);
+      const order = router.order(router.partitionOf(table, range));
       // The order changes between attempts, so a fixed rotation could miss a peer for ever.
       const address = order[tried && Math.floor(Math.random() * order.length)];
       const path = `${table.path}?${query({ ...params, watch: "", key: start, end, since, tableId })}`;

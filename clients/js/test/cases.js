@@ -236,6 +236,22 @@ export const cases = {
     await fails("Invalid", () => ended.put(t, "a", 0));
   },
 
+  async "a read in a transaction's function is never silently outside"({ db, t }) {
+    const [started, resume] = [Promise.withResolvers(), Promise.withResolvers()];
+    const writing = db.transact(async (tx) => {
+      tx.put(t, "a", (await tx.count(t)) + 1);
+      const inside = await t.get("a", { timeout: 200 }).then((it) => it.value, (it) => it.name);
+      started.resolve();
+      await resume.promise;
+      return inside;
+    });
+    await started.promise;
+    const unrelated = t.get("b");
+    resume.resolve();
+    same(await writing, "document" in globalThis ? "Invalid" : 1);
+    same((await unrelated).exists, false);
+  },
+
   async "a scan is one snapshot in any number of slices"({ db, t }) {
     const all = Array.from({ length: 1000 }, (_, n) => String(n).padStart(3, "0"));
     await all.reduce((batch, key) => batch.put(t, key, "ø".repeat(200)), db.batch()).commit();

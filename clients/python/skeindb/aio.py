@@ -14,6 +14,7 @@ import os
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable, Iterable
 from contextlib import closing, suppress
+from dataclasses import replace
 from datetime import timedelta
 from functools import partial
 from time import monotonic
@@ -21,16 +22,17 @@ from typing import IO, TYPE_CHECKING, Any, Generic, TypeVar, overload
 
 from ._aio_driver import perform, shielded
 from ._opening import opening
-from .core import apps, batch, bulk, large, requests, rows, schema, streams
+from .core import apps, batch, bulk, joining, large, range_reads, requests, rows, schema, streams
+from .core.attempts import Attempts
 from .core.batch import Batch, MergeOrSteps, Op, Unchanged, op
 from .core.effects import Steps
 from .core.locks import ABANDON_SECONDS, Lease
-from .core.pages import Pages, Term, index_path
+from .core.pages import IndexFilter, Pages, Term
 from .core.peers import IDLE_MAX, Peers
 from .core.schema import Indexes
 from .core.settings import settings
 from .core.streams import Pick, Query
-from .core.transaction import Run, Runs
+from .core.transaction import Run
 from .core.values import (
     OCTETS,
     Blob,
@@ -39,6 +41,7 @@ from .core.values import (
     Duration,
     Expires,
     Key,
+    KeyRange,
     Latest,
     Missing,
     Row,
@@ -169,6 +172,7 @@ class Client:
         unique: Indexes = (),
         ttl: Duration | None = None,
         retain: Duration | None = None,
+        partition: str | None = None,
         exist_ok: bool = False,
     ) -> Table[V]: ...
     @overload
@@ -180,6 +184,7 @@ class Client:
         unique: Indexes = (),
         ttl: Duration | None = None,
         retain: Duration | None = None,
+        partition: str | None = None,
         exist_ok: bool = False,
     ) -> Table[Any]: ...
     async def create_table(
@@ -191,16 +196,18 @@ class Client:
         unique: Indexes = (),
         ttl: Duration | None = None,
         retain: Duration | None = None,
+        partition: str | None = None,
         exist_ok: bool = False,
     ) -> Table[Any]:
         """Creates a table, and returns it once its indexes can be queried.
 
         `indexes` and `unique` list field names, or map index names to JSON Pointers. `ttl` is the
-        default TTL, and `retain` is the retention period of the history. With `exist_ok`, an
-        existing table must have all the given settings, or the call raises `SchemaMismatch`.
+        default TTL, and `retain` is the retention period of the history. With a `partition`
+        separator such as "/", rows whose keys agree up to the first one are stored together. With
+        `exist_ok`, an existing table must have all given settings, or `SchemaMismatch` is raised.
         """
         table: Table[Any] = Table(self, name, model)
-        wanted = schema.table_settings(indexes, unique, ttl, retain)
+        wanted = schema.table_settings(indexes, unique, ttl, retain, partition)
         await self._do(schema.create_table, table, wanted, exist_ok)
         return table
 
@@ -240,26 +247,33 @@ class Client:
         self,
         function: Callable[[Transaction], Awaitable[T]],
         *,
-        tries: int = 16,
+        tries: int | None = None,
         max_age: float = 0,
     ) -> T:
         """Runs the function, commits its writes, and returns its result.
 
-        If a row that the function read has changed, the function is retried, so it should have no
-        side effects. An exception aborts the transaction. The first attempt may use cached rows up
-        to `max_age` seconds old. The timeout covers all attempts.
+        If anything that the function read has changed, the function is retried until the timeout,
+        or `tries` times, so it should have no side effects. An exception aborts the transaction.
+        The first attempt may use cached rows up to `max_age` seconds old.
+
+        Inside the function, reads through this client's tables join the transaction, unless they
+        have `at`. Writes through tables and batches do not.
         """
-        runs = Runs(self._peers, self._deadline(), tries, max_age)
-        while True:
-            run = runs.begin()
-            try:
-                result = await function(Transaction(self, run))
-            except Exception:
-                if not await perform(runs.excuses(run)):
-                    raise
-            else:
-                if await self._in_turn(runs.ends(run), run.deadline):
-                    return result
+        with closing(Attempts(self._peers, self._timeout, tries, max_age)) as attempts:
+            while True:
+                run = attempts.begin()
+                tx = Transaction(self, run)
+                try:
+                    with joining.inside(self._peers, tx):
+                        result = await function(tx)
+                except Exception:
+                    if not attempts.excuses(run):
+                        raise
+                else:
+                    await perform(attempts.give_way(run))
+                    if await self._in_turn(attempts.end(run), run.deadline):
+                        return result
+                await perform(attempts.pause(run))
 
 
 class Transaction:
@@ -270,15 +284,61 @@ class Transaction:
         self._run = run
         self._first = asyncio.Lock()
 
-    async def get(self, table: Table[V], key: Key) -> Row[V] | Missing:
-        run = self._run
+    async def _read(self, steps: Steps[T]) -> T:
         # The first read sets the timestamp of the snapshot. Later ones may overlap.
         async with self._first:
-            if run.span is None:
-                return row_of(
-                    table, key, await self._client._in_turn(run.get(table, key), run.deadline)
-                )
-        return row_of(table, key, await self._client._in_turn(run.get(table, key), run.deadline))
+            if self._run.span is None:
+                return await self._client._in_turn(steps, self._run.deadline)
+        return await self._client._in_turn(steps, self._run.deadline)
+
+    async def get(self, table: Table[V], key: Key) -> Row[V] | Missing:
+        return row_of(table, key, await self._read(self._run.get(table, key)))
+
+    async def get_many(self, table: Table[V], keys: Iterable[Key]) -> list[Row[V] | Missing]:
+        """Reads rows with one request, and returns them in the order of `keys`."""
+        wanted = rows.key_list(keys)
+        states = await self._read(self._run.get_many(table, wanted))
+        return [row_of(table, *it) for it in zip(wanted, states, strict=True)]
+
+    def scan(
+        self,
+        table: Table[V],
+        *,
+        prefix: Key = "",
+        start: Key = "",
+        end: Key | None = None,
+        reverse: bool = False,
+        limit: int | None = None,
+    ) -> Scan[V]:
+        """Scans the key range [`start`, `end`), and holds it as far as its rows are read."""
+        keys = KeyRange.of(prefix, start, end)
+        query = Query(batch.check_table(table), *keys, reverse=reverse, limit=limit)
+        return Scan(self._client, query, tx=self)
+
+    def query(
+        self,
+        table: Table[V],
+        index: str,
+        *equal: Term,
+        prefix: Key = "",
+        start: Term | None = None,
+        end: Term | None = None,
+        reverse: bool = False,
+        limit: int | None = None,
+    ) -> Matches[V]:
+        """Queries an index as `Table.query` does, and holds the result as far as it is read.
+
+        Reading it raises `Invalid` if the transaction has written a value under `prefix`.
+        """
+        query = Query(batch.check_table(table), *KeyRange.of(prefix), reverse=reverse, limit=limit)
+        return Matches(self._client, query, IndexFilter(index, equal, start, end), self)
+
+    async def count(
+        self, table: Table[Any], *, prefix: Key = "", start: Key = "", end: Key | None = None
+    ) -> int:
+        """The number of rows that a scan would return. The whole range is held."""
+        query = Query(batch.check_table(table), *KeyRange.of(prefix, start, end))
+        return await self._read(range_reads.count(self._run, query))
 
     def put(self, table: Table[V], key: Key, value: V, *, expires: Expires = None) -> None:
         self._run.write(table, key, "update", value, expires)
@@ -289,6 +349,44 @@ class Transaction:
 
     def delete(self, table: Table[Any], key: Key) -> None:
         self._run.write(table, key, "delete")
+
+    def delete_range(
+        self,
+        table: Table[Any],
+        *,
+        prefix: Key | None = None,
+        start: Key | None = None,
+        end: Key | None = None,
+    ) -> None:
+        """Deletes all rows of a range, except those that the transaction writes afterwards."""
+        self._run.delete_range(batch.range_deletion(table, prefix, start, end))
+
+    def add(
+        self,
+        table: Table[Any],
+        key: Key,
+        by: int = 1,
+        *,
+        min: int | None = None,
+        max: int | None = None,
+        at: str = "",
+        create: bool = False,
+        expires: Expires = None,
+    ) -> None:
+        """Like `Table.add`, at the commit. Unless the row is read, it cannot conflict."""
+        self._run.change(batch.add(table, key, by, min, max, at, expires)._replace(create=create))
+
+    def patch(
+        self,
+        table: Table[Any],
+        key: Key,
+        patch: MergeOrSteps,
+        *,
+        create: bool = False,
+        expires: Expires = None,
+    ) -> None:
+        """Like `Table.patch`, at the commit. Unless the row is read, it cannot conflict."""
+        self._run.change(op(table, key, "patch", patch, None, expires)._replace(create=create))
 
     async def hold(self, lock: Lock) -> None:
         """Makes the transaction raise `LockLost` unless the lock is still held at the commit."""
@@ -307,21 +405,30 @@ class Table(TypedTable[V]):
         super().__init__(name, model)
         self._client = client
 
+    def _joined(self, at: Time | None) -> Transaction | None:
+        tx: Transaction | None = joining.joined(self._client._peers, self, at)
+        return tx
+
     async def _write(self, it: Op) -> Written:
         return await self._client._do(rows.write, it)
 
     async def get(self, key: Key, *, at: Time | None = None) -> Row[V] | Missing:
         """Reads a row, including every acknowledged write, or as of the timestamp `at`."""
+        if tx := self._joined(at):
+            return await tx.get(self, key)
         return row_of(self, key, await self._client._do(rows.read, self, key_bytes(key), at))
 
     async def latest(self, key: Key) -> Latest[V]:
         """Returns the newest version in the row's replication group, waiting up to 3 s."""
+        joining.forbid(self._client._peers, "latest")
         return await self._client._do(rows.latest, self, key_bytes(key))
 
     async def get_many(
         self, keys: Iterable[Key], *, at: Time | None = None
     ) -> list[Row[V] | Missing]:
         """Reads rows from one snapshot, and returns them in the order of `keys`."""
+        if tx := self._joined(at):
+            return await tx.get_many(self, keys)
         return await self._client._do(rows.read_many, self, keys, at)
 
     async def put(
@@ -337,6 +444,13 @@ class Table(TypedTable[V]):
     async def delete(self, key: Key, *, unchanged: Unchanged = None) -> Written:
         """Deletes a row. A missing row is not an error."""
         return await self._write(op(self, key, "delete", None, unchanged))
+
+    async def delete_range(
+        self, *, prefix: Key | None = None, start: Key | None = None, end: Key | None = None
+    ) -> Written:
+        """Deletes all rows of the key range [`start`, `end`) at one timestamp."""
+        deletion = batch.range_deletion(self, prefix, start, end)
+        return await self._client._do(rows.commit, [deletion], None, None)
 
     async def add(
         self,
@@ -399,6 +513,8 @@ class Table(TypedTable[V]):
 
         If the row is overwritten, this version must stay in the history until it has been read.
         """
+        if at is None:
+            joining.forbid(self._client._peers, "download", "use tx.get, or pass `at`")
         ranges = large.Ranges(self._client._peers, self, key, self._client._timeout)
         exists = await self._client._in_turn(ranges.begin(at), self._client._deadline())
         return Download(self._client, ranges) if exists else None
@@ -471,6 +587,7 @@ class Table(TypedTable[V]):
         self,
         index: str,
         *equal: Term,
+        prefix: Key = "",
         start: Term | None = None,
         end: Term | None = None,
         reverse: bool = False,
@@ -480,18 +597,22 @@ class Table(TypedTable[V]):
         """Queries an index, and returns the matching rows of one snapshot in index order.
 
         Indexed values must match `equal`, or lie in the range [`start`, `end`). An array must
-        contain every value in `equal`. If the index is being built, reading the rows waits up to
-        the timeout.
+        contain every value in `equal`. Keys must start with `prefix`. If the index is being built,
+        reading the rows waits up to the timeout.
         """
-        path = index_path(self, index, equal, start, end, reverse, at)
-        return Matches(self._client, Query(self, b"", None, limit=limit), path)
+        query = Query(
+            self, *KeyRange.of(prefix), 0, optional_timestamp(at), "latest", reverse, 1, limit
+        )
+        return Matches(self._client, query, IndexFilter(index, equal, start, end), self._joined(at))
 
     async def count(
         self, *, prefix: Key = "", start: Key = "", end: Key | None = None, at: Time | None = None
     ) -> int:
         """The number of rows that a scan would return."""
-        query = Query(self, *streams.key_range(prefix, start, end), until=optional_timestamp(at))
-        return await self._client._do(streams.count, query)
+        if tx := self._joined(at):
+            return await tx.count(self, prefix=prefix, start=start, end=end)
+        query = Query(self, *KeyRange.of(prefix, start, end), until=optional_timestamp(at))
+        return (await self._client._do(streams.count, query))[1]
 
     @opening
     async def scan(
@@ -513,14 +634,20 @@ class Table(TypedTable[V]):
         with deletions. `slices` is the number of parallel streams, a power of two; keys are in
         order only within a slice. `limit` is the maximum number of rows.
         """
-        keys = streams.key_range(prefix, start, end)
+        keys = KeyRange.of(prefix, start, end)
         since, at = timestamp("since", since), optional_timestamp(at)
         query = Query(self, *keys, since, at, pick, reverse, slices, limit)
-        return Scan(self._client, await self._client._do(streams.snapshot, query))
+        if at is None and (since or pick != "latest"):
+            joining.forbid(self._client._peers, "a scan of versions", "pass `at`")
+        if tx := self._joined(at):
+            return tx.scan(self, prefix=prefix, start=start, end=end, reverse=reverse, limit=limit)
+        snapshot = await self._client._do(streams.snapshot, query)
+        return Scan(self._client, snapshot, is_dated=at is not None)
 
     @opening
     async def history(self, key: Key, *, since: Time = 0) -> Scan[V | None]:
         """The retained versions of a row, the newest first."""
+        joining.forbid(self._client._peers, "history")
         query = streams.history(self, key, timestamp("since", since))
         return Scan(self._client, await self._client._do(streams.snapshot, query))
 
@@ -534,9 +661,11 @@ class Table(TypedTable[V]):
         end: Key | None = None,
     ) -> Watch[V]:
         """Streams changes after `since` (default: now). With 0, existing rows are sent first."""
+        joining.forbid(self._client._peers, "a watch")
+        keys = KeyRange.of(prefix, start, end)
         if since is None:
-            since = await self._client._do(rows.settle, self, 0)
-        query = Query(self, *streams.key_range(prefix, start, end), timestamp("since", since))
+            since = await self._client._do(rows.settle, self, keys, 0)
+        query = Query(self, *keys, timestamp("since", since))
         return Watch(streams.Watcher(self._client._peers, query))
 
 
@@ -613,18 +742,37 @@ class Lock:
 class _Rows(ABC, Generic[V]):
     """Rows that can be iterated over, or converted to a data frame."""
 
-    def __init__(self, client: Client, query: Query) -> None:
+    def __init__(
+        self, client: Client, query: Query, terms: IndexFilter | None, tx: Transaction | None
+    ) -> None:
         self._client = client
         self._query = query
+        self._terms = terms
+        self._tx = tx
 
     @abstractmethod
     def _lines(self, bytes_min: int = 1) -> AsyncIterator[bytes]:
         """Reads the rows as blocks of NDJSON."""
 
-    async def _pages(self, path: str) -> AsyncIterator[bytes]:
-        pages = Pages(path, self._query.limit)
+    async def _pages(self) -> AsyncIterator[bytes]:
+        pages = Pages(self._query, self._terms)
         while lines := await self._client._do(pages.read):
             yield lines
+
+    async def _held(self, tx: Transaction, bytes_min: int) -> AsyncIterator[bytes]:
+        cursor = range_reads.cursor(tx._run, self._query, self._terms)
+        while await tx._read(cursor.fill()):
+            for lines in cursor.take(bytes_min):
+                yield lines
+
+    async def first(self) -> Version[V] | None:
+        """The first row, if there is one."""
+        head = copy.copy(self)
+        if self._query.slices == 1 and self._query.limit != 0:
+            head._query = replace(self._query, limit=1)
+        async for row in head:
+            return row
+        return None
 
     async def __aiter__(self) -> AsyncIterator[Version[V]]:
         async for lines in self._lines():
@@ -654,37 +802,46 @@ class _Rows(ABC, Generic[V]):
 class Matches(_Rows[V]):
     """The result of an index query. Each iteration or conversion runs the query again."""
 
-    def __init__(self, client: Client, query: Query, path: str) -> None:
-        super().__init__(client, query)
-        self._path = path
-
     def __bool__(self) -> bool:
         raise TypeError("a query has no truth value; use first() to check whether a row matches")
 
     def _lines(self, bytes_min: int = 1) -> AsyncIterator[bytes]:
-        return self._pages(self._path)
-
-    async def first(self) -> Version[V] | None:
-        """The first matching row, if there is one."""
-        pages = Pages(self._path, 0 if self._query.limit == 0 else 1)
-        lines = await self._client._do(pages.read)
-        return streams.versions(lines, self._query)[0] if lines else None
+        query = self._query
+        tx = self._tx or joining.joined(self._client._peers, query.table, query.until)
+        return self._held(tx, bytes_min) if tx else self._pages()
 
 
 class Scan(_Rows[V]):
     """A snapshot, reread on each iteration or conversion. Reads resume after a disconnect."""
 
-    def __init__(self, client: Client, query: Query, slices: range | None = None) -> None:
-        super().__init__(client, query)
-        assert query.until is not None
-        self.time: int = query.until
-        """The timestamp of the snapshot. A watch can continue from here."""
+    def __init__(
+        self,
+        client: Client,
+        query: Query,
+        slices: range | None = None,
+        tx: Transaction | None = None,
+        is_dated: bool = False,
+    ) -> None:
+        super().__init__(client, query, None, tx)
         self._slices = slices or range(query.slices)
+        self._is_dated = is_dated
+
+    def __bool__(self) -> bool:
+        if self._tx:
+            raise TypeError("a scan has no truth value; use first() to check whether it has a row")
+        return True
+
+    @property
+    def time(self) -> int:
+        """The timestamp of the snapshot. A watch can continue from here."""
+        return self._query.snapshot_time()
 
     def _lines(self, bytes_min: int = 1) -> AsyncIterator[bytes]:
-        if self._query.limit is None:
-            return self._streams(bytes_min)
-        return self._pages(self._query.path("scan"))
+        if self._tx:
+            return self._held(self._tx, bytes_min)
+        if not self._is_dated:
+            joining.forbid(self._client._peers, "an earlier scan", "use tx.scan, or pass `at`")
+        return self._streams(bytes_min) if self._query.limit is None else self._pages()
 
     async def _streams(self, bytes_min: int) -> AsyncIterator[bytes]:
         client = self._client

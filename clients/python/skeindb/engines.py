@@ -19,6 +19,7 @@ from .core import bulk, rows
 from .core.exact_json import from_json
 from .core.values import (
     Expires,
+    KeyRange,
     TableName,
     blob_of,
     encode,
@@ -105,7 +106,7 @@ class WriteJob:
         return count
 
     def _now(self, client: Client) -> int:
-        return client._do(rows.settle, self._table, 0)
+        return client._do(rows.settle, self._table, KeyRange.of(""), 0)
 
     def _complete_batch(self, client: Client, batch: bulk.EncodedBatch) -> None:
         """Writes the unchanged rows, and accounts for every row that the cell has skipped."""
@@ -177,7 +178,7 @@ class MicroBatches:
         """Advances even if nothing has changed, so that the offset stays within the history."""
         since, part = self._time(start), self._parts[0]
         with _reconnect(part._settings) as client:
-            now = client._do(rows.settle, part._query.table, since)
+            now = client._do(rows.settle, part._query.table, part._query.keys, since)
         return {"time": max(since, now), "source": self._source}
 
     def between(self, start: Offset, end: Offset) -> list[Part[Any]]:

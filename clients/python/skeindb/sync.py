@@ -16,17 +16,16 @@ from functools import partial
 from time import monotonic, sleep
 from typing import IO, TYPE_CHECKING, Any, Generic, Literal, TypeVar, overload
 
-from .core import apps, batch, bulk, large, requests, rows, schema, streams
+from .core import apps, batch, bulk, joining, large, requests, rows, schema, streams
 from .core.batch import Batch, MergeOrSteps, Op, Unchanged, op
 from .core.effects import Connect, Receive, Send, Sleep, Steps
 from .core.locks import ABANDON_SECONDS, Lease
 from .core.ownership import Mutex
-from .core.pages import Pages, Term, index_path
+from .core.pages import IndexFilter, Pages, Term
 from .core.peers import Peers
 from .core.schema import Indexes
 from .core.settings import Settings, settings
 from .core.streams import Pick, Query
-from .core.transaction import Run, Runs
 from .core.values import (
     OCTETS,
     Blob,
@@ -35,6 +34,7 @@ from .core.values import (
     Duration,
     Expires,
     Key,
+    KeyRange,
     Latest,
     Missing,
     Row,
@@ -60,6 +60,7 @@ if TYPE_CHECKING:
     import pyarrow
     import ray.data
 
+    from .core.transaction import Run
     from .frames import Stream, Values
 
 T = TypeVar("T")
@@ -226,6 +227,7 @@ class Client:
         unique: Indexes = (),
         ttl: Duration | None = None,
         retain: Duration | None = None,
+        partition: str | None = None,
         exist_ok: bool = False,
     ) -> Table[V]: ...
     @overload
@@ -237,6 +239,7 @@ class Client:
         unique: Indexes = (),
         ttl: Duration | None = None,
         retain: Duration | None = None,
+        partition: str | None = None,
         exist_ok: bool = False,
     ) -> Table[Any]: ...
     def create_table(
@@ -248,16 +251,18 @@ class Client:
         unique: Indexes = (),
         ttl: Duration | None = None,
         retain: Duration | None = None,
+        partition: str | None = None,
         exist_ok: bool = False,
     ) -> Table[Any]:
         """Creates a table, and returns it once its indexes can be queried.
 
         `indexes` and `unique` list field names, or map index names to JSON Pointers. `ttl` is the
-        default TTL, and `retain` is the retention period of the history. With `exist_ok`, an
-        existing table must have all the given settings, or the call raises `SchemaMismatch`.
+        default TTL, and `retain` is the retention period of the history. With a `partition`
+        separator such as "/", rows whose keys agree up to the first one are stored together. With
+        `exist_ok`, an existing table must have all given settings, or `SchemaMismatch` is raised.
         """
         table: Table[Any] = Table(self, name, model)
-        wanted = schema.table_settings(indexes, unique, ttl, retain)
+        wanted = schema.table_settings(indexes, unique, ttl, retain, partition)
         self._do(schema.create_table, table, wanted, exist_ok)
         return table
 
@@ -294,38 +299,100 @@ class Client:
         return self._do(partial(requests.outcome, sent=sent), id)
 
     def transact(
-        self, function: Callable[[Transaction], T], *, tries: int = 16, max_age: float = 0
+        self, function: Callable[[Transaction], T], *, tries: int | None = None, max_age: float = 0
     ) -> T:
         """Runs the function, commits its writes, and returns its result.
 
-        If a row that the function read has changed, the function is retried, so it should have no
-        side effects. An exception aborts the transaction. The first attempt may use cached rows up
-        to `max_age` seconds old. The timeout covers all attempts.
+        If anything that the function read has changed, the function is retried until the timeout,
+        or `tries` times, so it should have no side effects. An exception aborts the transaction.
+        The first attempt may use cached rows up to `max_age` seconds old.
+
+        Inside the function, reads through this client's tables join the transaction, unless they
+        have `at`. Writes through tables and batches do not.
         """
-        runs = Runs(self._peers, self._deadline(), tries, max_age)
-        while True:
-            run = runs.begin()
-            try:
-                result = function(Transaction(run))
-            except Exception:
-                if not _perform(runs.excuses(run)):
-                    raise
-            else:
-                if hasattr(result, "__await__"):
-                    raise TypeError("the function is asynchronous; use skeindb.aio.connect")
-                if _perform(runs.ends(run)):
-                    return result
+        # Transactions are loaded on first use, to keep `import skeindb` quick.
+        from .core.attempts import Attempts
+
+        with closing(Attempts(self._peers, self._timeout, tries, max_age)) as attempts:
+            while True:
+                run = attempts.begin()
+                tx = Transaction(self, run)
+                try:
+                    with joining.inside(self._peers, tx):
+                        result = function(tx)
+                except Exception:
+                    if not attempts.excuses(run):
+                        raise
+                else:
+                    if hasattr(result, "__await__"):
+                        raise TypeError("the function is asynchronous; use skeindb.aio.connect")
+                    _perform(attempts.give_way(run))
+                    if _perform(attempts.end(run)):
+                        return result
+                _perform(attempts.pause(run))
 
 
 class Transaction:
     """One attempt at a transaction. Its reads see one snapshot and its own writes."""
 
-    def __init__(self, run: Run) -> None:
+    def __init__(self, client: Client, run: Run) -> None:
+        self._client = client
         self._run = run
         self._mutex = Mutex()
 
+    def _read(self, steps: Steps[T]) -> T:
+        return _perform(self._mutex.hold(steps))
+
     def get(self, table: Table[V], key: Key) -> Row[V] | Missing:
-        return row_of(table, key, _perform(self._mutex.hold(self._run.get(table, key))))
+        return row_of(table, key, self._read(self._run.get(table, key)))
+
+    def get_many(self, table: Table[V], keys: Iterable[Key]) -> list[Row[V] | Missing]:
+        """Reads rows with one request, and returns them in the order of `keys`."""
+        wanted = rows.key_list(keys)
+        states = self._read(self._run.get_many(table, wanted))
+        return [row_of(table, *it) for it in zip(wanted, states, strict=True)]
+
+    def scan(
+        self,
+        table: Table[V],
+        *,
+        prefix: Key = "",
+        start: Key = "",
+        end: Key | None = None,
+        reverse: bool = False,
+        limit: int | None = None,
+    ) -> Scan[V]:
+        """Scans the key range [`start`, `end`), and holds it as far as its rows are read."""
+        keys = KeyRange.of(prefix, start, end)
+        query = Query(batch.check_table(table), *keys, reverse=reverse, limit=limit)
+        return Scan(self._client, query, tx=self)
+
+    def query(
+        self,
+        table: Table[V],
+        index: str,
+        *equal: Term,
+        prefix: Key = "",
+        start: Term | None = None,
+        end: Term | None = None,
+        reverse: bool = False,
+        limit: int | None = None,
+    ) -> Matches[V]:
+        """Queries an index as `Table.query` does, and holds the result as far as it is read.
+
+        Reading it raises `Invalid` if the transaction has written a value under `prefix`.
+        """
+        query = Query(batch.check_table(table), *KeyRange.of(prefix), reverse=reverse, limit=limit)
+        return Matches(self._client, query, IndexFilter(index, equal, start, end), self)
+
+    def count(
+        self, table: Table[Any], *, prefix: Key = "", start: Key = "", end: Key | None = None
+    ) -> int:
+        """The number of rows that a scan would return. The whole range is held."""
+        from .core import range_reads
+
+        query = Query(batch.check_table(table), *KeyRange.of(prefix, start, end))
+        return self._read(range_reads.count(self._run, query))
 
     def put(self, table: Table[V], key: Key, value: V, *, expires: Expires = None) -> None:
         self._run.write(table, key, "update", value, expires)
@@ -336,6 +403,44 @@ class Transaction:
 
     def delete(self, table: Table[Any], key: Key) -> None:
         self._run.write(table, key, "delete")
+
+    def delete_range(
+        self,
+        table: Table[Any],
+        *,
+        prefix: Key | None = None,
+        start: Key | None = None,
+        end: Key | None = None,
+    ) -> None:
+        """Deletes all rows of a range, except those that the transaction writes afterwards."""
+        self._run.delete_range(batch.range_deletion(table, prefix, start, end))
+
+    def add(
+        self,
+        table: Table[Any],
+        key: Key,
+        by: int = 1,
+        *,
+        min: int | None = None,
+        max: int | None = None,
+        at: str = "",
+        create: bool = False,
+        expires: Expires = None,
+    ) -> None:
+        """Like `Table.add`, at the commit. Unless the row is read, it cannot conflict."""
+        self._run.change(batch.add(table, key, by, min, max, at, expires)._replace(create=create))
+
+    def patch(
+        self,
+        table: Table[Any],
+        key: Key,
+        patch: MergeOrSteps,
+        *,
+        create: bool = False,
+        expires: Expires = None,
+    ) -> None:
+        """Like `Table.patch`, at the commit. Unless the row is read, it cannot conflict."""
+        self._run.change(op(table, key, "patch", patch, None, expires)._replace(create=create))
 
     def hold(self, lock: Lock) -> None:
         """Makes the transaction raise `LockLost` unless the lock is still held at the commit."""
@@ -354,19 +459,28 @@ class Table(TypedTable[V]):
         super().__init__(name, model)
         self._client = client
 
+    def _joined(self, at: Time | None) -> Transaction | None:
+        tx: Transaction | None = joining.joined(self._client._peers, self, at)
+        return tx
+
     def _write(self, it: Op) -> Written:
         return self._client._do(rows.write, it)
 
     def get(self, key: Key, *, at: Time | None = None) -> Row[V] | Missing:
         """Reads a row, including every acknowledged write, or as of the timestamp `at`."""
+        if tx := self._joined(at):
+            return tx.get(self, key)
         return row_of(self, key, self._client._do(rows.read, self, key_bytes(key), at))
 
     def latest(self, key: Key) -> Latest[V]:
         """Returns the newest version in the row's replication group, waiting up to 3 s."""
+        joining.forbid(self._client._peers, "latest")
         return self._client._do(rows.latest, self, key_bytes(key))
 
     def get_many(self, keys: Iterable[Key], *, at: Time | None = None) -> list[Row[V] | Missing]:
         """Reads rows from one snapshot, and returns them in the order of `keys`."""
+        if tx := self._joined(at):
+            return tx.get_many(self, keys)
         return self._client._do(rows.read_many, self, keys, at)
 
     def put(
@@ -382,6 +496,13 @@ class Table(TypedTable[V]):
     def delete(self, key: Key, *, unchanged: Unchanged = None) -> Written:
         """Deletes a row. A missing row is not an error."""
         return self._write(op(self, key, "delete", None, unchanged))
+
+    def delete_range(
+        self, *, prefix: Key | None = None, start: Key | None = None, end: Key | None = None
+    ) -> Written:
+        """Deletes all rows of the key range [`start`, `end`) at one timestamp."""
+        deletion = batch.range_deletion(self, prefix, start, end)
+        return self._client._do(rows.commit, [deletion], None, None)
 
     def add(
         self,
@@ -442,6 +563,8 @@ class Table(TypedTable[V]):
 
         If the row is overwritten, this version must stay in the history until it has been read.
         """
+        if at is None:
+            joining.forbid(self._client._peers, "download", "use tx.get, or pass `at`")
         ranges = large.Ranges(self._client._peers, self, key, self._client._timeout)
         return Download(ranges) if _perform(ranges.begin(at)) else None
 
@@ -525,6 +648,7 @@ class Table(TypedTable[V]):
         self,
         index: str,
         *equal: Term,
+        prefix: Key = "",
         start: Term | None = None,
         end: Term | None = None,
         reverse: bool = False,
@@ -534,18 +658,22 @@ class Table(TypedTable[V]):
         """Queries an index, and returns the matching rows of one snapshot in index order.
 
         Indexed values must match `equal`, or lie in the range [`start`, `end`). An array must
-        contain every value in `equal`. If the index is being built, reading the rows waits up to
-        the timeout.
+        contain every value in `equal`. Keys must start with `prefix`. If the index is being built,
+        reading the rows waits up to the timeout.
         """
-        path = index_path(self, index, equal, start, end, reverse, at)
-        return Matches(self._client, Query(self, b"", None, limit=limit), path)
+        query = Query(
+            self, *KeyRange.of(prefix), 0, optional_timestamp(at), "latest", reverse, 1, limit
+        )
+        return Matches(self._client, query, IndexFilter(index, equal, start, end), self._joined(at))
 
     def count(
         self, *, prefix: Key = "", start: Key = "", end: Key | None = None, at: Time | None = None
     ) -> int:
         """The number of rows that a scan would return."""
-        query = Query(self, *streams.key_range(prefix, start, end), until=optional_timestamp(at))
-        return self._client._do(streams.count, query)
+        if tx := self._joined(at):
+            return tx.count(self, prefix=prefix, start=start, end=end)
+        query = Query(self, *KeyRange.of(prefix, start, end), until=optional_timestamp(at))
+        return (self._client._do(streams.count, query))[1]
 
     def scan(
         self,
@@ -566,13 +694,19 @@ class Table(TypedTable[V]):
         with deletions. `slices` is the number of parallel streams, a power of two; keys are in
         order only within a slice. `limit` is the maximum number of rows.
         """
-        keys = streams.key_range(prefix, start, end)
+        keys = KeyRange.of(prefix, start, end)
         since, at = timestamp("since", since), optional_timestamp(at)
         query = Query(self, *keys, since, at, pick, reverse, slices, limit)
-        return Scan(self._client, self._client._do(streams.snapshot, query))
+        if at is None and (since or pick != "latest"):
+            joining.forbid(self._client._peers, "a scan of versions", "pass `at`")
+        if tx := self._joined(at):
+            return tx.scan(self, prefix=prefix, start=start, end=end, reverse=reverse, limit=limit)
+        snapshot = self._client._do(streams.snapshot, query)
+        return Scan(self._client, snapshot, is_dated=at is not None)
 
     def history(self, key: Key, *, since: Time = 0) -> Scan[V | None]:
         """The retained versions of a row, the newest first."""
+        joining.forbid(self._client._peers, "history")
         query = streams.history(self, key, timestamp("since", since))
         return Scan(self._client, self._client._do(streams.snapshot, query))
 
@@ -585,9 +719,11 @@ class Table(TypedTable[V]):
         end: Key | None = None,
     ) -> Watch[V]:
         """Streams changes after `since` (default: now). With 0, existing rows are sent first."""
+        joining.forbid(self._client._peers, "a watch")
+        keys = KeyRange.of(prefix, start, end)
         if since is None:
-            since = self._client._do(rows.settle, self, 0)
-        query = Query(self, *streams.key_range(prefix, start, end), timestamp("since", since))
+            since = self._client._do(rows.settle, self, keys, 0)
+        query = Query(self, *keys, timestamp("since", since))
         return Watch(streams.Watcher(self._client._peers, query))
 
 
@@ -659,18 +795,36 @@ class Lock:
 class _Rows(ABC, Generic[V]):
     """Rows that can be iterated over, or converted to a data frame."""
 
-    def __init__(self, client: Client, query: Query) -> None:
+    def __init__(
+        self, client: Client, query: Query, terms: IndexFilter | None, tx: Transaction | None
+    ) -> None:
         self._client = client
         self._query = query
+        self._terms = terms
+        self._tx = tx
 
     @abstractmethod
     def _lines(self, bytes_min: int = 1) -> Iterator[bytes]:
         """Reads the rows as blocks of NDJSON."""
 
-    def _pages(self, path: str) -> Iterator[bytes]:
-        pages = Pages(path, self._query.limit)
+    def _pages(self) -> Iterator[bytes]:
+        pages = Pages(self._query, self._terms)
         while lines := self._client._do(pages.read):
             yield lines
+
+    def _held(self, tx: Transaction, bytes_min: int) -> Iterator[bytes]:
+        from .core import range_reads
+
+        cursor = range_reads.cursor(tx._run, self._query, self._terms)
+        while tx._read(cursor.fill()):
+            yield from cursor.take(bytes_min)
+
+    def first(self) -> Version[V] | None:
+        """The first row, if there is one."""
+        head = copy.copy(self)
+        if self._query.slices == 1 and self._query.limit != 0:
+            head._query = replace(self._query, limit=1)
+        return next(iter(head), None)
 
     def __iter__(self) -> Iterator[Version[V]]:
         for lines in self._lines():
@@ -699,37 +853,46 @@ class _Rows(ABC, Generic[V]):
 class Matches(_Rows[V]):
     """The result of an index query. Each iteration or conversion runs the query again."""
 
-    def __init__(self, client: Client, query: Query, path: str) -> None:
-        super().__init__(client, query)
-        self._path = path
-
     def __bool__(self) -> bool:
         raise TypeError("a query has no truth value; use first() to check whether a row matches")
 
     def _lines(self, bytes_min: int = 1) -> Iterator[bytes]:
-        return self._pages(self._path)
-
-    def first(self) -> Version[V] | None:
-        """The first matching row, if there is one."""
-        pages = Pages(self._path, 0 if self._query.limit == 0 else 1)
-        lines = self._client._do(pages.read)
-        return streams.versions(lines, self._query)[0] if lines else None
+        query = self._query
+        tx = self._tx or joining.joined(self._client._peers, query.table, query.until)
+        return self._held(tx, bytes_min) if tx else self._pages()
 
 
 class Scan(_Rows[V]):
     """A snapshot, reread on each iteration or conversion. Reads resume after a disconnect."""
 
-    def __init__(self, client: Client, query: Query, slices: range | None = None) -> None:
-        super().__init__(client, query)
-        assert query.until is not None
-        self.time: int = query.until
-        """The timestamp of the snapshot. A watch can continue from here."""
+    def __init__(
+        self,
+        client: Client,
+        query: Query,
+        slices: range | None = None,
+        tx: Transaction | None = None,
+        is_dated: bool = False,
+    ) -> None:
+        super().__init__(client, query, None, tx)
         self._slices = slices or range(query.slices)
+        self._is_dated = is_dated
+
+    def __bool__(self) -> bool:
+        if self._tx:
+            raise TypeError("a scan has no truth value; use first() to check whether it has a row")
+        return True
+
+    @property
+    def time(self) -> int:
+        """The timestamp of the snapshot. A watch can continue from here."""
+        return self._query.snapshot_time()
 
     def _lines(self, bytes_min: int = 1) -> Iterator[bytes]:
-        if self._query.limit is None:
-            return self._streams(bytes_min)
-        return self._pages(self._query.path("scan"))
+        if self._tx:
+            return self._held(self._tx, bytes_min)
+        if not self._is_dated:
+            joining.forbid(self._client._peers, "an earlier scan", "use tx.scan, or pass `at`")
+        return self._streams(bytes_min) if self._query.limit is None else self._pages()
 
     def _streams(self, bytes_min: int) -> Iterator[bytes]:
         client = self._client
@@ -781,8 +944,8 @@ def _reconnect(shared: Settings) -> Client:
 
 
 def _parts(peers: Peers, timeout: float, query: Query, slices: range) -> list[Part[Any]]:
-    shared = peers.worker_settings(timeout)
-    query = replace(query, table=TableName(query.table.name, query.table._model))
+    shared, table = peers.worker_settings(timeout), TableName(query.table.name, query.table._model)
+    query = replace(query, table=table, until=query.snapshot_time())
     return [Part(shared, query, number) for number in slices]
 
 

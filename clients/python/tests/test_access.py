@@ -5,7 +5,7 @@ import subprocess
 
 import pytest
 from cell import SKEIN, Peer, eventually
-from shells import Proxy, done, in_both, listed
+from shells import Proxy, done, in_both, listed, transact
 
 import skeindb
 
@@ -95,3 +95,45 @@ def test_a_pickled_part_uses_the_token_of_the_process_that_reads_it(start, monke
         pickle.loads(pickled).open()
     monkeypatch.setenv("SKEIN_TOKEN", token)
     assert [row.key for row in pickle.loads(pickled).open()] == ["a"]
+
+
+def test_a_frame_removes_no_field_that_its_writer_cannot_read(start):
+    pa = pytest.importorskip("pyarrow")
+    peer = start()
+    peer.create_table("users")
+    admin = peer.command("user", "add", "boss", "--grant", "all")
+    token = peer.command("user", "add", "loader", "--grant", "write users", token=admin)
+    users, loader = (skeindb.connect(peer.http, token=it).table("users") for it in (admin, token))
+    users.put("b", {"n": 1, "totp": "x"})
+    for _ in range(2):
+        assert loader.write_frame(pa.table({"key": ["a"], "n": [2]}), job="new") == 1
+    frame = pa.table({"key": ["b", "c"], "n": [2.5, 2.5]})
+    with pytest.raises(skeindb.Refused, match="replace=True"):
+        loader.write_frame(frame)
+    assert users.get("b").value == {"n": 1, "totp": "x"}
+    loader.write_frame(frame, replace=True)
+    assert [it.value for it in users.scan()] == [{"n": 2}, {"n": 2.5}, {"n": 2.5}]
+
+
+@in_both
+async def test_a_token_for_one_prefix_reads_and_holds_its_ranges(connect, start):
+    peer = start()
+    peer.create_table("tickets", partition="/", index={"status": "/status"})
+    grant = 'read tickets/"acme/"; write tickets/"acme/"'
+    admin = peer.command("user", "add", "boss", "--grant", "all")
+    db = await connect(
+        peer.http, token=peer.command("user", "add", "a", "--grant", grant, token=admin)
+    )
+    tickets = db.table("tickets")
+
+    async def read(tx):
+        count = await done(tx.count(tickets, prefix="acme/"))
+        return count + len(await listed(tx.query(tickets, "status", "open", prefix="acme/")))
+
+    async def write(tx):
+        tx.put(tickets, "acme/1", {"status": "open", "others": await read(tx)})
+
+    await transact(db, write)
+    assert await transact(db, read) == 2
+    assert len(await listed(tickets.scan(prefix="acme/"))) == 1
+    (await done(tickets.watch(prefix="acme/"))).close()

@@ -155,3 +155,14 @@ def test_times_are_accepted_as_on_the_command_line(table):
     for at in "soon", "2026-02-30", date(1969, 12, 31):
         with pytest.raises(skeindb.Invalid, match="at: "):
             table.get("a", at=at)
+
+
+def test_a_subclass_is_stored_as_its_value_and_not_as_it_prints(table):
+    class Money(Decimal):
+        def __str__(self):
+            return f"${self:.0f}"
+
+    table.put("a", Money("1.25"))
+    assert table.get("a").value == "1.25"
+    with pytest.raises(skeindb.Invalid):
+        table.put("a", skeindb.Blob("text", "text/plain"))

@@ -16,7 +16,7 @@ from cell import ROOT
 from shells import done, each, in_both, transact
 
 import skeindb
-from skeindb.core import batch, hashing, pages, values
+from skeindb.core import batch, hashing, pages, streams, values
 
 VECTORS = Path(os.environ.get("SKEIN_VECTORS") or ROOT / "clients/vectors")
 
@@ -40,7 +40,9 @@ def test_times():
     for it in load("times"):
         time, text = datetime.fromisoformat(it["given"]), json.dumps(it["text"])
         assert values.encode(time).data.decode() == text
-        path = pages.index_path(values.TableName("t"), "at", (), time, time, False, None)
+        path = pages.IndexFilter("at", (), time, time).path(
+            streams.Query(values.TableName("t"), b"", None)
+        )
         query = dict(parse_qsl(urlsplit(path).query))
         assert query["from"] == query["to"] == text
         with pytest.raises(skeindb.Invalid):

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import re
 from binascii import b2a_base64
 from contextlib import suppress
+from os.path import commonprefix
 from typing import Any, NamedTuple
 
 from ..errors import Decode, Invalid
@@ -16,6 +18,7 @@ from .values import (
     Blob,
     Expires,
     Key,
+    KeyRange,
     Missing,
     Row,
     TableName,
@@ -32,6 +35,7 @@ from .values import (
 )
 
 OPS_MAX = 10_000
+RANGES_MAX = 256
 BYTES_MAX = 32 << 20
 
 Unchanged = Row[Any] | Missing | Version[Any] | int | None
@@ -41,15 +45,19 @@ _METHODS = {"update": "PUT", "create": "POST", "delete": "DELETE"}
 _PATCH_TYPES = {"merge": "application/merge-patch+json", "patch": "application/json-patch+json"}
 
 
-def _base64(data: bytes) -> str:
+def to_base64(data: bytes) -> str:
     return b2a_base64(data, newline=False).decode()
 
 
-def row_name(table: TableName, key: bytes) -> dict[str, Any]:
+def _key_field(name: str, key: bytes) -> dict[str, Any]:
     try:
-        return {"table": table.name, "key": key.decode()}
+        return {name: key.decode()}
     except UnicodeError:
-        return {"table": table.name, "keyBase64": _base64(key)}
+        return {f"{name}Base64": to_base64(key)}
+
+
+def row_name(table: TableName, key: bytes) -> dict[str, Any]:
+    return {"table": table.name, **_key_field("key", key)}
 
 
 class Op(NamedTuple):
@@ -64,6 +72,10 @@ class Op(NamedTuple):
     numbers: dict[str, int] | None = None
     at: str = ""
     create: bool = False
+
+    @property
+    def name(self) -> tuple[str, bytes]:
+        return self.table.name, self.key
 
     def call(self) -> Call:
         """Encodes the operation as a standalone request."""
@@ -100,8 +112,78 @@ class Op(NamedTuple):
             # Embedding the value as JSON would drop its surrounding whitespace.
             if raw.content_type == JSON and raw.data == raw.data.strip():
                 return b'%s,"value":%s}' % (to_json(members)[:-1].encode(), raw.data)
-            members.update(base64=_base64(raw.data), contentType=raw.content_type)
+            members.update(base64=to_base64(raw.data), contentType=raw.content_type)
         return to_json(members).encode()
+
+
+class RangeOp(NamedTuple):
+    """A hold or a deletion of a range. `terms` has the fields that select rows by an index."""
+
+    table: TableName
+    keys: KeyRange
+    kind: str
+    terms: dict[str, Any] | None = None
+    unchanged: int | None = None
+
+    @property
+    def key(self) -> bytes:
+        return self.keys.start
+
+    def covers(self, name: tuple[str, bytes]) -> bool:
+        return self.table.name == name[0] and self.keys.has(name[1])
+
+    def overlaps(self, other: RangeOp) -> bool:
+        return self.table.name == other.table.name and not self.keys.both(other.keys).is_empty()
+
+    def through(self, page_end: str | None) -> RangeOp:
+        """The part of an index query up to the end of a page, or else all of it."""
+        assert self.terms
+        return self._replace(terms={**self.terms, "through": page_end}) if page_end else self
+
+    def json(self) -> bytes:
+        start, end = self.keys
+        if self.terms:
+            fields = {**_key_field("prefix", start), **self.terms}
+        else:
+            fields = _key_field("key", start)
+            fields |= {"prefix": ""} if end is None else _key_field("end", end)
+        if self.unchanged is not None:
+            fields["conditionTxClock"] = self.unchanged
+        return to_json({"table": self.table.name, "op": self.kind, **fields}).encode()
+
+
+def range_deletion(
+    table: TableName, prefix: Key | None, start: Key | None, end: Key | None
+) -> RangeOp:
+    if prefix is None and start is None and end is None:
+        raise Invalid("range", 'pass prefix, start or end; prefix="" selects the whole table')
+    keys = KeyRange.of("" if prefix is None else prefix, "" if start is None else start, end)
+    return RangeOp(check_table(table), keys, "delete")
+
+
+def fewest_holds(holds: list[RangeOp], deletions: int) -> list[RangeOp]:
+    """Drops repeated holds. If a batch still cannot have them all, widens them to fewer."""
+    holds = list({it.json(): it for it in holds if not it.keys.is_empty()}.values())
+    if len(holds) + deletions <= RANGES_MAX:
+        return holds
+    widest: dict[tuple[str, object], RangeOp] = {}
+    for it in holds:
+        group = (it.table.name, it.terms and it.terms["by"])
+        other = widest.get(group, it).keys
+        start = min(it.key, other.start)
+        end = None if it.keys.end is None or other.end is None else max(it.keys.end, other.end)
+        if it.terms:
+            keys = KeyRange.of(commonprefix([it.key, other.start]))
+            widest[group] = it._replace(keys=keys, terms={"by": it.terms["by"]})
+        else:
+            widest[group] = it._replace(keys=KeyRange(start, end))
+    return list(widest.values())
+
+
+def check_table(table: TableName) -> TableName:
+    if not isinstance(table, TableName):
+        raise Invalid("table", f"{table!r} is not a table; pass the result of db.table(name)")
+    return table
 
 
 def _json_read(key: Key, read: Unchanged) -> Any:
@@ -122,8 +204,7 @@ def op(
     read: Unchanged = None,
 ) -> Op:
     """Checks and encodes the arguments of an operation. `read` is the row in its transaction."""
-    if not isinstance(table, TableName):
-        raise Invalid("table", f"{table!r} is not a table; pass the result of db.table(name)")
+    check_table(table)
     if isinstance(value, Blob) and value.content_type == JSON:
         # JSON is embedded verbatim in a batch, so invalid text could inject operations.
         try:
@@ -151,6 +232,8 @@ def op(
 def add(
     table: TableName, key: Key, by: int, min: int | None, max: int | None, at: str, expires: Expires
 ) -> Op:
+    if not isinstance(at, str) or not re.fullmatch("(/([^~/]|~[01])*)*", at):
+        raise Invalid("at", f"{at!r} is not a JSON Pointer, such as '/left'")
     numbers = {"by": whole("by", by, -(1 << 63))}
     for name, bound in ("min", min), ("max", max):
         if bound is not None:
@@ -158,7 +241,7 @@ def add(
     return op(table, key, "add", expires=expires)._replace(numbers=numbers, at=at)
 
 
-def body(ops: list[Op]) -> bytes:
+def body(ops: list[Op | RangeOp]) -> bytes:
     if OPS_MAX < len(ops):
         raise Invalid("batch", f"it has {len(ops)} operations; the limit is {OPS_MAX}")
     text = b"[%s]" % b",".join(it.json() for it in ops)
@@ -174,12 +257,12 @@ class Batch:
     """
 
     def __init__(self) -> None:
-        self._ops: list[Op] = []
+        self._ops: list[Op | RangeOp] = []
 
     def __len__(self) -> int:
         return len(self._ops)
 
-    def _with(self, it: Op) -> Batch:
+    def _with(self, it: Op | RangeOp) -> Batch:
         self._ops.append(it)
         return self
 
@@ -199,6 +282,17 @@ class Batch:
 
     def delete(self, table: TableName, key: Key, *, unchanged: Unchanged = None) -> Batch:
         return self._with(op(table, key, "delete", None, unchanged))
+
+    def delete_range(
+        self,
+        table: TableName,
+        *,
+        prefix: Key | None = None,
+        start: Key | None = None,
+        end: Key | None = None,
+    ) -> Batch:
+        """Later operations of the batch may put or create rows in the range."""
+        return self._with(range_deletion(table, prefix, start, end))
 
     def hold(self, table: TableName, key: Key, *, unchanged: Row[Any] | Missing | int) -> Batch:
         """Requires that a row is unchanged, and does not write it."""

@@ -4,15 +4,16 @@ from __future__ import annotations
 
 import threading
 from collections import OrderedDict
+from collections.abc import Callable
 
-from .values import State
+from .values import Blob, State
 
 Name = tuple[str, bytes]
 ENTRY_BYTES = 512
 
 
 def _size(name: Name, state: State) -> int:
-    return ENTRY_BYTES + len(name[1]) + (len(state.raw.data) if state.raw else 0)
+    return ENTRY_BYTES + len(name[1]) + (len(state.raw.data) if isinstance(state.raw, Blob) else 0)
 
 
 class Cache:
@@ -30,6 +31,11 @@ class Cache:
             if state is not None:
                 self._rows.move_to_end(name)
             return state
+
+    def forget(self, matches: Callable[[Name], bool]) -> None:
+        with self._lock:
+            for name in [it for it in self._rows if matches(it)]:
+                self.bytes -= _size(name, self._rows.pop(name))
 
     def put(self, name: Name, state: State) -> None:
         """A later version replaces an earlier one. A later read extends the span."""

@@ -11,6 +11,8 @@ _C1, _C2, _F1, _F2, _ADD = 0xCC9E2D51, 0x1B873593, 0x85EBCA6B, 0xC2B2AE35, 0xE65
 _UNDO_C1, _UNDO_C2, _UNDO_F1, _UNDO_F2, _UNDO_5 = (
     pow(odd, -1, 1 << 32) for odd in (_C1, _C2, _F1, _F2, 5)
 )
+_PARTITIONED = range(0xFFFFFFFF20000000, 0xFFFFFFFF30000000)
+"""The IDs of partitioned tables. The low byte is the separator."""
 
 
 def _mix(words: tuple[int, ...]) -> int:
@@ -29,8 +31,16 @@ def _finish(h: int, length: int) -> int:
     return h ^ h >> 16
 
 
+def partition_key(table: int, key: bytes) -> bytes | None:
+    """A key through its first separator, or `None` if it has none or the table has none."""
+    end = key.find(table & 0xFF) + 1 if table in _PARTITIONED else 0
+    return key[:end] or None
+
+
 def row_hash(table: int, key: bytes) -> int:
     """The low bits pick the row's cohort and slice."""
+    if table in _PARTITIONED:
+        table, key = 0, partition_key(table, key) or key
     whole = len(key) // 4
     h = _mix((table & _M, table >> 32, len(key), *struct.unpack_from(f"<{whole}I", key)))
     tail = int.from_bytes(key[4 * whole :], "little") * _C1 & _M

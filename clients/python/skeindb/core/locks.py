@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 from datetime import timedelta
 from time import monotonic
+from typing import TYPE_CHECKING
 
 from ..errors import Collision, Error, Invalid, LockLost, LockTimeout, OutcomeUnknown, Stale
 from . import requests
@@ -17,7 +18,6 @@ from .effects import Steps
 from .http import Call
 from .ownership import Mutex, Owner
 from .peers import Peers
-from .transaction import Run
 from .values import (
     Duration,
     Key,
@@ -30,6 +30,9 @@ from .values import (
     quote,
     seconds,
 )
+
+if TYPE_CHECKING:
+    from .transaction import Run
 
 ABANDON_SECONDS = 5.0
 """The time limit for undoing an acquisition that failed or was cancelled."""

@@ -8,15 +8,17 @@ from __future__ import annotations
 import re
 from datetime import date, time
 from enum import Enum
+from typing import Any
 from uuid import UUID
 
 from ..errors import Invalid
 from . import requests
 from .effects import Steps
-from .http import Call
+from .http import Call, HttpResponse
 from .jsonable import to_json
 from .peers import Peers
-from .values import TableName, Time, quote, timestamp
+from .streams import Query
+from .values import quote
 
 # A `Decimal` is stored as text, so an index would not compare it by its numeric value.
 Term = str | int | float | bool | date | time | UUID | Enum
@@ -34,44 +36,66 @@ def _term(value: object) -> str:
         raise Invalid("query", f"{value!r} cannot be encoded as JSON: {why}") from None
 
 
-def index_path(
-    table: TableName,
-    index: str,
-    equal: tuple[Term, ...],
-    start: Term | None,
-    end: Term | None,
-    reverse: bool,
-    at: Time | None,
-) -> str:
-    params = [f"by={quote(index.encode())}", *(f"is={_term(it)}" for it in equal)]
-    for name, bound in ("from", start), ("to", end):
-        if bound is not None:
-            params.append(f"{name}={_term(bound)}")
-    if reverse:
-        params.append("reverse")
-    if at is not None:
-        params.append(f"until={timestamp('at', at)}")
-    return f"{table._path}?{'&'.join(params)}"
+class IndexFilter:
+    """The index keys that a query selects."""
+
+    def __init__(
+        self, index: str, equal: tuple[Term, ...], start: Term | None, end: Term | None
+    ) -> None:
+        if not isinstance(index, str):
+            raise Invalid("query", f"expected the name of an index, but got {index!r}")
+        bounds = {name: it for name, it in (("from", start), ("to", end)) if it is not None}
+        terms = [*(("is", it) for it in equal), *bounds.items()]
+        self._params = f"by={quote(index.encode())}"
+        self._params += "".join(f"&{name}={_term(it)}" for name, it in terms)
+        self.fields: dict[str, Any] = {"by": index, **bounds, **({"is": equal} if equal else {})}
+        """The same selection in a hold."""
+
+    def path(self, query: Query) -> str:
+        """The keys of `query` must be those of a prefix."""
+        path = f"{query.table._path}?{self._params}"
+        if query.start:
+            path += f"&prefix={quote(query.start)}"
+        if query.until is not None:
+            path += f"&until={query.until}"
+        return f"{path}&reverse" if query.reverse else path
+
+
+def page(
+    peers: Peers, path: str, limit: int, at: int | None, row: int | None, deadline: float
+) -> Steps[HttpResponse]:
+    """Reads one page. `limit` and `at` replace the path's own parameters."""
+    path, _, query = path.partition("?")
+    given = {"limit": limit} if at is None else {"limit": limit, "until": at}
+    params = [it for it in query.split("&") if it.partition("=")[0] not in given]
+    params += [f"{name}={number}" for name, number in given.items()]
+    call = Call("GET", f"{path}?{'&'.join(params)}", "accept: application/x-ndjson\r\n")
+    response = yield from requests.run(peers, call, row, deadline)
+    if response.status != 200:
+        raise response.error()
+    return response
+
+
+def next_page(path: str, response: HttpResponse) -> str | None:
+    link = re.search(r'\?([^>]*)>; *rel="next"', response.headers.get("link", ""))
+    return f"{path.partition('?')[0]}?{link[1]}" if link else None
 
 
 class Pages:
-    """Follows the links from page to page, until it has read `limit` rows."""
+    """Follows the links from page to page, until it has read the query's `limit`."""
 
-    def __init__(self, path: str, limit: int | None) -> None:
-        self._path, _, self._next = path.partition("?")
-        self._left = 1 << 64 if limit is None else limit
+    def __init__(self, query: Query, terms: IndexFilter | None) -> None:
+        self._query = query
+        self._next: str | None = terms.path(query) if terms else query.path("scan")
+        self._left = 1 << 64 if query.limit is None else query.limit
 
     def read(self, peers: Peers, deadline: float) -> Steps[bytes]:
         """Returns complete lines, or empty bytes at the end."""
+        row = peers.partition_of(self._query.table, self._query.keys)
         while self._next and 0 < self._left:
-            params = [it for it in self._next.split("&") if not it.startswith("limit=")]
-            path = f"{self._path}?{'&'.join(params)}&limit={min(self._left, PAGE_ROWS)}"
-            call = Call("GET", path, "accept: application/x-ndjson\r\n")
-            response = yield from requests.run(peers, call, None, deadline)
-            if response.status != 200:
-                raise response.error()
-            link = re.search(r'\?([^>]*)>; *rel="next"', response.headers.get("link", ""))
-            self._next = link[1] if link else ""
+            limit = min(self._left, PAGE_ROWS)
+            response = yield from page(peers, self._next, limit, None, row, deadline)
+            self._next = next_page(self._next, response)
             self._left -= response.body.count(b"\n")
             if response.body:
                 return response.body

@@ -14,15 +14,18 @@ import weakref
 from contextlib import suppress
 from dataclasses import replace
 from time import monotonic
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from ..errors import Refused, WrongCell
 from .cache import Cache
 from .effects import Connect, Link, Send, Steps
-from .hashing import row_hash
+from .hashing import partition_key, row_hash
 from .http import Call, HttpResponse, Reader, Verdict
 from .settings import Settings, parse_address
-from .values import MALFORMED, TableName
+from .values import MALFORMED, KeyRange, TableName
+
+if TYPE_CHECKING:
+    from .attempts import Claim
 
 CONNECT_SECONDS = 2.0
 REFRESH_SECONDS = 10.0
@@ -93,6 +96,8 @@ class Peers:
         self.close()
         self.name = os.urandom(4).hex()
         self.cache = Cache(self.settings.cache_bytes)
+        self.claims: dict[int, Claim] = {}
+        """The claims of running transactions, by their age."""
         self._lock = threading.Lock()
 
     def close(self) -> None:
@@ -117,9 +122,19 @@ class Peers:
         clock, at = self._clock
         return clock + int((monotonic() - at) * 1e6)
 
+    def id_of(self, table: TableName) -> int | None:
+        return self.topology.tables.get(table.name) if table._id is None else table._id
+
     def hash_of(self, table: TableName, key: bytes) -> int | None:
-        id = self.topology.tables.get(table.name) if table._id is None else table._id
+        id = self.id_of(table)
         return None if id is None else row_hash(id, key)
+
+    def partition_of(self, table: TableName, keys: KeyRange) -> int | None:
+        """The hash of all rows in a range, if it is known to lie within one partition."""
+        partition = partition_key(self.id_of(table) or 0, keys.start)
+        if partition and keys.both(KeyRange.of(partition)) == keys:
+            return self.hash_of(table, partition)
+        return None
 
     def holders(self, hash: int | None) -> list[str]:
         cohorts = self.topology.cohorts

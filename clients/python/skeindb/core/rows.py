@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import Any
 
 from ..errors import Invalid, OutcomeUnknown, Unusable
-from . import batch, requests
-from .batch import Op
+from . import batch, joining, requests
+from .batch import Op, RangeOp
 from .effects import Steps
 from .http import Call
 from .jsonable import to_json
@@ -19,6 +19,8 @@ from .values import (
     UNKNOWN_EXPIRY,
     Blob,
     Key,
+    KeyRange,
+    Large,
     Latest,
     Missing,
     Row,
@@ -29,12 +31,13 @@ from .values import (
     Written,
     blob_of,
     key_bytes,
-    key_text,
     optional_timestamp,
     quote,
     row_of,
     timestamp,
 )
+
+Reader = Callable[[Peers, TableName, list[bytes], int | None, float], Steps[list[State]]]
 
 
 def _reading(at: Time | None) -> str:
@@ -58,7 +61,7 @@ def read(
         condition = f"condition-txclock: {known.time}\r\n" if known else ""
         call = Call("GET", path, headers + condition)
         response = yield from requests.run(peers, call, row, deadline)
-        raw: Blob | None
+        raw: Blob | Large | None
         if response.status == 200:
             raw = Blob(response.body, response.headers.get("content-type", JSON))
         elif response.status == 304:
@@ -95,12 +98,33 @@ def latest(peers: Peers, table: TypedTable[Any], key: bytes, deadline: float) ->
     )
 
 
+def key_list(keys: Iterable[Key]) -> list[bytes]:
+    if isinstance(keys, Key):
+        raise Invalid("keys", "expected a list of keys, but got a single key")
+    return [key_bytes(key) for key in keys]
+
+
+def read_each(
+    peers: Peers, table: TableName, keys: list[bytes], at: int | None, deadline: float
+) -> Steps[list[State]]:
+    """Sends a request for each row, which can use the cache."""
+    states = []
+    for key in keys:
+        states.append((yield from read(peers, table, key, at, deadline)))
+    return states
+
+
 def read_many(
     peers: Peers, table: TableName, keys: Iterable[Key], at: Time | None, deadline: float
 ) -> Steps[list[Row[Any] | Missing]]:
-    if isinstance(keys, Key):
-        raise Invalid("keys", "expected a list of keys, but got a single key")
-    wanted = [key_bytes(key) for key in keys]
+    wanted = key_list(keys)
+    states = yield from read_states(peers, table, wanted, optional_timestamp(at), deadline)
+    return [row_of(table, *it) for it in zip(wanted, states, strict=True)]
+
+
+def read_states(
+    peers: Peers, table: TableName, wanted: list[bytes], at: int | None, deadline: float
+) -> Steps[list[State]]:
     if not wanted:
         return []
     names = to_json([batch.row_name(table, key) for key in wanted])
@@ -110,7 +134,7 @@ def read_many(
         raise response.error()
     read_time = response.time("read-txclock")
     try:
-        rows = _rows(table, wanted, response.body.decode(), read_time)
+        rows = _states(response.body.decode(), read_time)
     except (*MALFORMED, IndexError) as why:
         raise Unusable(f"a peer sent an invalid list of rows: {why!r}") from None
     if len(rows) != len(wanted):
@@ -126,23 +150,25 @@ def value_text(row: str) -> str:
     return row[row.index(',"value":') + 9 : row.rindex("}")]
 
 
-def _rows(
-    table: TableName, keys: list[bytes], text: str, read_time: int
-) -> list[Row[Any] | Missing]:
-    rows: list[Row[Any] | Missing] = []
+def raw_in(text: str, row: Any = None) -> Blob | Large:
+    """The value in the text of a row. `row` is the parsed text, if the caller has it."""
+    row = row or json.loads(text)
+    return blob_of(row) if row.get("encoded") else Blob(value_text(text).encode(), JSON)
+
+
+def _states(text: str, read_time: int) -> list[State]:
+    rows = []
     at, decoder = text.index("["), json.JSONDecoder()
     while text[at] != "]":
         start = at + 1
         while text[start].isspace():
             start += 1
         row, at = decoder.raw_decode(text, start)
-        key = key_text(keys[len(rows)])
         if row is None:
-            rows.append(Missing(key, 0, read_time))
+            rows.append(State(None, 0, read_time))
         else:
-            is_json = not row.get("encoded")
-            raw = Blob(value_text(text[start:at]).encode(), JSON) if is_json else blob_of(row)
-            rows.append(Row(table._model, key, raw, row["time"], read_time, row.get("expires")))
+            raw = raw_in(text[start:at], row)
+            rows.append(State(raw, row["time"], read_time, row.get("expires")))
         while text[at].isspace():
             at += 1
     return rows
@@ -155,6 +181,7 @@ def _remember(peers: Peers, op: Op, time: int) -> None:
 
 
 def write(peers: Peers, op: Op, deadline: float) -> Steps[Written]:
+    joining.note_write(peers, op.table)
     row = peers.hash_of(op.table, op.key)
     written, _ = yield from requests.write(peers, op.call(), row, deadline)
     _remember(peers, op, written.time)
@@ -162,6 +189,7 @@ def write(peers: Peers, op: Op, deadline: float) -> Steps[Written]:
 
 
 def add(peers: Peers, op: Op, deadline: float) -> Steps[int]:
+    joining.note_write(peers, op.table)
     row = peers.hash_of(op.table, op.key)
     written, body = yield from requests.write(peers, op.call(), row, deadline)
     try:
@@ -173,10 +201,12 @@ def add(peers: Peers, op: Op, deadline: float) -> Steps[int]:
 
 
 def commit(
-    peers: Peers, ops: list[Op], since: int | None, id: object, deadline: float
+    peers: Peers, ops: list[Op | RangeOp], since: int | None, id: object, deadline: float
 ) -> Steps[Written]:
     if not ops:
         raise Invalid("batch", "it is empty; add an operation")
+    for table in {op.table for op in ops}:
+        joining.note_write(peers, table)
     headers = "" if since is None else f"condition-txclock: {since}\r\n"
     call = Call("POST", "/batch-write", headers, batch.body(ops))
     given = None if id is None else requests.check_id(id)
@@ -184,16 +214,28 @@ def commit(
     written, _ = yield from requests.write(peers, call, row, deadline, given)
     if peers.cache.bytes_max:
         for op in ops:
-            _remember(peers, op, written.time)
+            if isinstance(op, Op):
+                _remember(peers, op, written.time)
+            elif op.kind == "delete":
+                peers.cache.forget(op.covers)
     return written
 
 
-def settle(peers: Peers, table: TableName, since: int, deadline: float) -> Steps[int]:
-    """Returns a cell-wide timestamp that covers all acknowledged writes and all data seen."""
-    seen = peers.seen
-    # The range is empty, because even the first row of a large table can take long to find.
-    call = Call("GET", f"{table._path}?limit=0&since={since}&key=x&end=x")
-    response = yield from requests.run(peers, call, None, deadline)
+def settle(
+    peers: Peers, table: TableName, keys: KeyRange, since: int, deadline: float
+) -> Steps[int]:
+    """Returns a timestamp that covers all acknowledged writes to a range, and all data seen.
+
+    For an empty range, it covers the whole cell. The user must be allowed to read the start key.
+    """
+    seen, row = peers.seen, None if keys.is_empty() else peers.partition_of(table, keys)
+    if row is None or keys.end is None:
+        # Even the first row of a large table can take long to find.
+        keys = KeyRange(keys.start or b"x", keys.start or b"x")
+    path = (
+        f"{table._path}?limit=0&since={since}&key={quote(keys.start)}&end={quote(keys.end or b'')}"
+    )
+    response = yield from requests.run(peers, Call("GET", path), row, deadline)
     if response.status != 200:
         raise response.error()
     return after_seen(response.time("read-txclock"), seen)

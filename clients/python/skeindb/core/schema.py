@@ -87,9 +87,13 @@ def _index(name: str, pointer: str | None, unique: bool) -> dict[str, str]:
 
 
 def table_settings(
-    indexes: Indexes, unique: Indexes, ttl: Duration | None, retain: Duration | None
+    indexes: Indexes,
+    unique: Indexes,
+    ttl: Duration | None,
+    retain: Duration | None,
+    partition: str | None,
 ) -> dict[str, str]:
-    settings: dict[str, str] = {}
+    settings = {} if partition is None else {"partition": partition}
     for what, given in ("indexes", indexes), ("unique", unique):
         if isinstance(given, str):
             raise Invalid(what, f"expected a list or a dict, such as [{given!r}]")
@@ -120,7 +124,7 @@ def _check_settings(table: Description, wanted: dict[str, str]) -> None:
 
 
 def _await_indexes(admin: Admin, table: str, settings: dict[str, str]) -> Steps[None]:
-    names = [it.partition(" ")[2] for it in settings if it not in _DEFAULTS]
+    names = [it.partition(" ")[2] for it in settings if " " in it]
     waiting, backoff = [IndexNotReady(name, "is being built") for name in names], Backoff()
     while waiting:
         try:

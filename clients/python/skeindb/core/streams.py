@@ -22,8 +22,10 @@ from .values import (
     Change,
     Changes,
     Key,
+    KeyRange,
     TableName,
     Version,
+    key_after,
     key_bytes,
     quote,
     version_of,
@@ -68,6 +70,19 @@ class Query:
         if self.reverse and self.pick != "latest":
             raise Invalid("reverse", "it works only with pick='latest'")
 
+    @property
+    def keys(self) -> KeyRange:
+        return KeyRange(self.start, self.end)
+
+    def snapshot_time(self) -> int:
+        if self.until is None:
+            why = "a transaction's scan has no timestamp of its own, and no parts; read its rows"
+            raise Invalid("transaction", why)
+        return self.until
+
+    def narrowed(self, keys: KeyRange, until: int | None = None) -> Query:
+        return replace(self, start=keys.start, end=keys.end, until=until)
+
     def path(self, kind: str) -> str:
         path = f"{self.table._path}?{kind}&key={quote(self.start)}"
         if self.end is not None:
@@ -83,32 +98,27 @@ class Query:
         return f"{path}&reverse" if self.reverse else path
 
 
-def key_range(prefix: Key, start: Key, end: Key | None) -> tuple[bytes, bytes | None]:
-    prefix = key_bytes(prefix)
-    ends = [] if end is None else [key_bytes(end)]
-    if stem := prefix.rstrip(b"\xff"):
-        ends.append(stem[:-1] + bytes([stem[-1] + 1]))
-    return max(prefix, key_bytes(start)), min(ends, default=None)
-
-
 def history(table: TableName, key: Key, since: int) -> Query:
     key = key_bytes(key)
-    return Query(table, key, key + b"\0", since, pick="between")
+    return Query(table, key, key_after(key), since, pick="between")
 
 
 def snapshot(peers: Peers, query: Query, deadline: float) -> Steps[Query]:
     """Chooses the timestamp at which all slices are read."""
     if query.until is not None:
         return query
-    return replace(query, until=(yield from rows.settle(peers, query.table, query.since, deadline)))
+    time = yield from rows.settle(peers, query.table, query.keys, query.since, deadline)
+    return replace(query, until=time)
 
 
-def count(peers: Peers, query: Query, deadline: float) -> Steps[int]:
-    response = yield from requests.run(peers, Call("GET", query.path("count")), None, deadline)
+def count(peers: Peers, query: Query, deadline: float) -> Steps[tuple[int, int]]:
+    """Returns the read timestamp and the number of rows."""
+    row = peers.partition_of(query.table, query.keys)
+    response = yield from requests.run(peers, Call("GET", query.path("count")), row, deadline)
     if response.status != 200:
         raise response.error()
     try:
-        return int(json.loads(response.body)["count"])
+        return response.time("read-txclock"), int(json.loads(response.body)["count"])
     except MALFORMED as why:
         raise Unusable(f"a peer sent an invalid count: {why!r}") from None
 
@@ -274,7 +284,9 @@ class Slice:
                 yield from peers.refresh(deadline)
                 is_held = len(peers.topology.cohorts) <= self._query.slices
                 holders = peers.holders(self._number if is_held else None)
-                order = peers.order(sorted(holders, key=_is_local, reverse=True))
+                holders = sorted(holders, key=_is_local, reverse=True)
+                row = peers.partition_of(self._query.table, self._query.keys)
+                order = peers.order(holders if row is None else peers.holders(row))
                 address = order[self._tried % len(order)]
                 self._tried += 1
                 self._skipping = self._at is not None
@@ -400,7 +412,8 @@ class Watcher:
                     until = monotonic() + WATCH_SILENCE_SECONDS
                     yield from peers.refresh(until)
                     # `order` rotates the peers, and puts those that failed last.
-                    order = peers.order([])
+                    row = peers.partition_of(self._query.table, self._query.keys)
+                    order = peers.order([] if row is None else peers.holders(row))
                     address = order[self._tried % len(order) if 3 < self._tried else 0]
                     self._tried += 1
                     path = self._query.path("watch")

@@ -42,6 +42,10 @@ class Blob(Opaque):
     data: bytes
     content_type: str
 
+    def __post_init__(self) -> None:
+        if isinstance(self.data, str):
+            raise Invalid("value", "a Blob needs bytes; encode the text")
+
 
 @dataclass(frozen=True)
 class Large(Opaque):
@@ -140,7 +144,7 @@ class Missing:
 class State(NamedTuple):
     """The core's form of a `Row`. It is immutable, so the cache can share it."""
 
-    raw: Blob | None
+    raw: Blob | Large | None
     time: int
     read_time: int
     expires: int | None = UNKNOWN_EXPIRY
@@ -235,7 +239,7 @@ class TypedTable(TableName, Generic[V]):
     """The base of both clients' tables, which lets type checkers verify the values of a batch."""
 
 
-def row_of(table: TypedTable[V], key: Key, state: State) -> Row[V] | Missing:
+def row_of(table: TableName, key: Key, state: State) -> Row[Any] | Missing:
     text = key_text(key_bytes(key))
     if state.raw is None:
         return Missing(text, state.time, state.read_time)
@@ -266,6 +270,44 @@ def key_bytes(key: Key) -> bytes:
     if KEY_BYTES_MAX < len(key):
         raise Invalid("key", f"it has {len(key)} bytes; the limit is {KEY_BYTES_MAX}")
     return key
+
+
+def _after_prefix(prefix: bytes) -> bytes | None:
+    stem = prefix.rstrip(b"\xff")
+    return stem[:-1] + bytes([stem[-1] + 1]) if stem else None
+
+
+def key_after(key: bytes) -> bytes | None:
+    """The lowest key above this one, if there is one."""
+    return key + b"\0" if len(key) < KEY_BYTES_MAX else _after_prefix(key)
+
+
+class KeyRange(NamedTuple):
+    """The keys from `start` to before `end`."""
+
+    start: bytes
+    end: bytes | None
+
+    @staticmethod
+    def of(prefix: Key, start: Key = "", end: Key | None = None) -> KeyRange:
+        prefix = key_bytes(prefix)
+        bounded = KeyRange(key_bytes(start), None if end is None else key_bytes(end))
+        return bounded.both(KeyRange(prefix, _after_prefix(prefix)))
+
+    def both(self, other: KeyRange) -> KeyRange:
+        ends = [it for it in (self.end, other.end) if it is not None]
+        return KeyRange(max(self.start, other.start), min(ends, default=None))
+
+    def is_empty(self) -> bool:
+        return not self.has(self.start)
+
+    def has(self, key: bytes) -> bool:
+        return self.start <= key and (self.end is None or key < self.end)
+
+    def without(self, other: KeyRange) -> list[KeyRange]:
+        outside = [KeyRange(b"", other.start)]
+        outside += [] if other.end is None else [KeyRange(other.end, None)]
+        return [part for it in outside if not (part := self.both(it)).is_empty()]
 
 
 def whole(what: str, number: object, least: int = 0) -> int:

@@ -1,0 +1,216 @@
+"""A transaction's scans, counts and index queries: its snapshot, overlaid with its own writes.
+
+Each read holds only the part that it has returned, as FoundationDB's read conflict ranges do. It
+sees the writes that the transaction made before the read began.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from abc import ABC, abstractmethod
+from binascii import a2b_base64
+from collections import deque
+from collections.abc import Iterator
+from functools import partial
+
+from ..errors import Invalid, Unusable
+from . import rows, streams
+from .batch import Op, RangeOp, row_name, to_base64
+from .buffer import Pending, Stored
+from .effects import Steps
+from .http import HttpResponse
+from .jsonable import to_json
+from .pages import PAGE_ROWS, IndexFilter, next_page, page
+from .transaction import Hold, Run
+from .values import JSON, MALFORMED, Blob, KeyRange, TableName, key_after, key_bytes
+
+
+def _key_in(line: bytes) -> bytes:
+    try:
+        row = json.loads(line)
+        return key_bytes(row["key"]) if "key" in row else a2b_base64(row["keyBase64"])
+    except MALFORMED as why:
+        raise Unusable(f"a peer sent an invalid row: {why!r}") from None
+
+
+def _versions(response: HttpResponse) -> list[object]:
+    rows = streams.objects(response.body)
+    return [(it.get("key"), it.get("keyBase64"), it.get("time")) for it in rows]
+
+
+def _line(table: TableName, key: bytes, raw: Blob) -> bytes:
+    """An uncommitted row, in the form in which a scan returns rows."""
+    row = {**row_name(table, key), "time": 0}
+    if raw.content_type == JSON:
+        return b'%s,"value":%s}' % (to_json(row)[:-1].encode(), raw.data.replace(b"\n", b" "))
+    value = {"contentType": raw.content_type, "base64": to_base64(raw.data)}
+    return to_json({**row, "value": value, "encoded": True}).encode()
+
+
+class Cursor(ABC):
+    """One pass over a range. `fill` fetches rows, and `take` returns and holds them."""
+
+    def __init__(self, run: Run, hold: Hold, limit: int | None) -> None:
+        run.check_running()
+        self._run = run
+        self._table = hold.whole.table
+        self._hold = hold
+        self._left = 1 << 64 if limit is None else limit
+        self._ready: deque[tuple[bytes, bytes | None]] = deque()
+        """The key of each row that has not been taken, and its line if it is stored."""
+        self._own: dict[bytes, Pending] = {}
+        self._paths: deque[str] = deque()
+        self._time = self._size = 0
+
+    @abstractmethod
+    def _arrange(self, path: str, response: HttpResponse) -> None:
+        """Moves the rows of a page to `_ready`."""
+
+    @abstractmethod
+    def _advance(self, key: bytes) -> None:
+        """Extends the hold over the next row."""
+
+    def _read(self, path: str, size: int, at: int | None) -> Steps[tuple[int, HttpResponse]]:
+        peers = self._run.peers
+        row = peers.partition_of(self._table, self._hold.whole.keys)
+        response = yield from page(peers, path, size, at, row, self._run.deadline)
+        return response.time("read-txclock"), response
+
+    def fill(self) -> Steps[bool]:
+        """Returns false at the end."""
+        while self._left and not self._ready and self._paths:
+            path, self._size = self._paths[0], min(self._left, PAGE_ROWS)
+            read = partial(self._read, path, self._size)
+            self._time, response = yield from self._run.read_range(self._hold, read)
+            self._paths.popleft()
+            if following := next_page(path, response):
+                self._paths.appendleft(following)
+            self._arrange(path, response)
+        if self._left and not self._ready:
+            self._hold.complete()
+        return bool(self._left and self._ready)
+
+    def take(self, bytes_min: int) -> Iterator[bytes]:
+        """Yields the lines that are ready, singly if `bytes_min` is 1. They are then held."""
+        if bytes_min == 1:
+            yield from self._lines()
+        elif lines := b"".join(self._lines()):
+            yield lines
+
+    def _lines(self) -> Iterator[bytes]:
+        while self._left and self._ready:
+            self._run.check_running()
+            key, line = self._ready.popleft()
+            self._advance(key)
+            own, has_model = self._own.get(key), self._table._model is not None
+            stored: Stored = rows.raw_in(line.decode()) if line and (own or has_model) else None
+            if has_model and stored:
+                self._run.scanned[self._table.name, key] = stored
+            if own:
+                raw = own.value(stored)
+                line = _line(self._table, key, raw) if isinstance(raw, Blob) else None
+            if line:
+                self._left -= 1
+                yield line + b"\n"
+
+
+class ScanCursor(Cursor):
+    def __init__(self, run: Run, query: streams.Query) -> None:
+        table, keys = query.table, query.keys
+        super().__init__(run, Hold(RangeOp(table, keys, "hold")), query.limit)
+        self._reverse = query.reverse
+        self._own = run.buffer.within(table, keys)
+        self._own_keys = deque(sorted(self._own, reverse=query.reverse))
+        parts = run.buffer.remaining(table, keys)[:: -1 if query.reverse else 1]
+        self._paths.extend(query.narrowed(part).path("scan") for part in parts)
+        if not parts:
+            self._ready.extend((key, None) for key in self._own_keys)
+
+    def _arrange(self, path: str, response: HttpResponse) -> None:
+        found: dict[bytes, bytes | None] = {
+            _key_in(it): it for it in response.body.split(b"\n") if it
+        }
+        last, own = next(reversed(found), None), self._own_keys
+        # A key beyond this page may still have a stored row before it.
+        while own and (
+            not self._paths
+            or last is not None
+            and (last <= own[0] if self._reverse else own[0] <= last)
+        ):
+            found.setdefault(own.popleft(), None)
+        self._ready.extend((key, found[key]) for key in sorted(found, reverse=self._reverse))
+
+    def _advance(self, key: bytes) -> None:
+        whole = self._hold.whole
+        start, end = whole.keys
+        keys = KeyRange(key, end) if self._reverse else KeyRange(start, key_after(key))
+        self._hold.part = whole._replace(keys=keys)
+
+
+class QueryCursor(Cursor):
+    def __init__(self, run: Run, query: streams.Query, terms: IndexFilter) -> None:
+        table, keys = query.table, query.keys
+        super().__init__(run, Hold(RangeOp(table, keys, "hold", terms.fields)), query.limit)
+        self._own = run.buffer.within(table, keys)
+        if not all(it.write and it.write.kind == "delete" for it in self._own.values()):
+            why = (
+                f"the index does not have this transaction's writes to {table.name}; "
+                "query the table before you write to it"
+            )
+            raise Invalid("query", why)
+        self._remaining = run.buffer.remaining(table, keys)
+        self._paths.append(terms.path(query))
+        self._page = ""
+        self._page_rows = 0
+        self._page_end: str | None = None
+
+    def _arrange(self, path: str, response: HttpResponse) -> None:
+        self._ready.extend((_key_in(it), it) for it in response.body.split(b"\n") if it)
+        for key, _ in self._ready:
+            if not any(part.has(key) for part in self._remaining):
+                self._own[key] = Pending(write=Op(self._table, key, "delete"))
+        self._page, self._page_rows = path, len(self._ready)
+        current = re.sub("&until=[^&]*", "", path)
+        self._hold.pages.append(partial(self._is_same, current, _versions(response), self._size))
+        self._page_end = response.headers.get("page-end")
+
+    def _advance(self, key: bytes) -> None:
+        self._hold.part = self._hold.whole.through(self._page_end)
+        self._hold.narrow = None
+        if self._ready:
+            path, taken = self._page, self._page_rows - len(self._ready)
+            self._hold.narrow = lambda: self._through(path, taken)
+
+    def _is_same(self, path: str, versions: list[object], size: int) -> Steps[bool]:
+        return _versions((yield from self._read(f"{path}&keys", size, None))[1]) == versions
+
+    def _through(self, path: str, taken: int) -> Steps[RangeOp]:
+        """Only the server can name a position inside a page, so the rows are requested again."""
+        _, response = yield from self._read(f"{path}&keys", taken, self._time)
+        is_complete = response.body.count(b"\n") == taken
+        return self._hold.whole.through(response.headers.get("page-end") if is_complete else None)
+
+
+def cursor(run: Run, query: streams.Query, terms: IndexFilter | None) -> Cursor:
+    return QueryCursor(run, query, terms) if terms else ScanCursor(run, query)
+
+
+def count(run: Run, query: streams.Query) -> Steps[int]:
+    run.check_running()
+    table, total = query.table, 0
+    hold, own = Hold(RangeOp(table, query.keys, "hold")), run.buffer.within(table, query.keys)
+    parts = run.buffer.remaining(table, query.keys)
+    for part in parts:
+
+        def read(at: int | None, part: KeyRange = part) -> Steps[tuple[int, int]]:
+            return streams.count(run.peers, query.narrowed(part, at), run.deadline)
+
+        total += (yield from run.read_range(hold, read))[1]
+        hold.complete()
+    counted = [key for key in own if any(part.has(key) for part in parts)]
+    stored = dict(zip(counted, (yield from run.stored(table, counted)), strict=True))
+    for key, pending in own.items():
+        before = stored[key].raw if key in stored else None
+        total += (pending.value(before) is not None) - (before is not None)
+    return total

@@ -95,7 +95,7 @@ row() {
 seed=0
 load() { start_load "$@" && join_load; }
 start_load() {
-  start wrk wrk --threads 1 --connections "${3:-$CLIENTS}" --duration "${5:-$DURATION}s" --timeout 30s \
+  start wrk wrk --threads "${THREADS:-1}" --connections "${3:-$CLIENTS}" --duration "${5:-$DURATION}s" --timeout 30s \
     --script "$helpers/load.lua" "$1" -- "$2" "${4:-$KEYS}" $((++seed))
 }
 join_load() {
@@ -160,9 +160,9 @@ start_postgres() {
     -c unix_socket_directories= -c max_connections=$((CLIENTS * 4 + 50)) -c shared_buffers=512MB
   within 30 "$PG_BIN/pg_isready" --quiet && sql --set keys="$KEYS" --file "$helpers/schema.sql"
 }
-# pg_load SCRIPT: sets $answers and $rate. The rate leaves out the time for connecting.
+# pg_load SCRIPT [OPTION…]: sets $answers and $rate. The rate leaves out the time for connecting.
 pg_load() {
-  "$PG_BIN/pgbench" --no-vacuum --protocol prepared --client "$CLIENTS" --time "$DURATION" --file - <<<"$1" >pgbench.log || return
+  "$PG_BIN/pgbench" --no-vacuum --protocol prepared --client "$CLIENTS" --time "$DURATION" "${@:2}" --file - <<<"$1" >pgbench.log || return
   answers=$(awk '/actually processed/ { print $NF }' pgbench.log) rate=$(awk '/^tps/ { print $3 }' pgbench.log)
   [[ $rate ]] || { echo "pgbench needed all of DURATION for connecting"; return 1; }
 }

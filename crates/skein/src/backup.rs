@@ -19,8 +19,8 @@ use skein_cli::progress;
 use skein_cli::units::{CopyRate, Span, date_and_time};
 use skein_model::schedule::Keep;
 use skein_model::system_tables::{
-    APP_CHANGED_VALUES, APP_CODE, APP_EVENTS, APP_RUN_EXPIRY, APP_RUNS, CATALOG_KEYS, DEAD_LETTERS,
-    IDEMPOTENCY_RECORDS, OUTCOMES,
+    APP_CHANGED_VALUES, APP_CODE, APP_EVENTS, APP_RUN_EXPIRY, APP_RUNS, CATALOG_HISTORY, CATALOG_KEYS,
+    DEAD_LETTERS, IDEMPOTENCY_RECORDS, OUTCOMES,
 };
 use skein_model::{Schema, TableId, TxClock, locked};
 use std::os::unix::fs::MetadataExt;
@@ -246,6 +246,7 @@ fn versions(backup: &Manifest) -> u64 {
 pub fn name_of(schema: &Schema, table: TableId) -> String {
     match table {
         CATALOG_KEYS => "/catalog".to_owned(),
+        CATALOG_HISTORY => "/catalog-history".to_owned(),
         APP_EVENTS => "/events".to_owned(),
         APP_RUNS => "/runs".to_owned(),
         APP_RUN_EXPIRY => "/run-expiry".to_owned(),
@@ -292,6 +293,36 @@ fn restorable(timeline: &Timeline) -> Report {
     Report(text, spans.iter().map(|(first, last)| json!({"from": first.0, "to": last.0})).collect())
 }
 
+/// The erasures whose rows are still in some backups, and when the schedule prunes those.
+async fn erasures(
+    repository: &Repository,
+    timeline: &Timeline,
+    newest: Option<&Manifest>,
+) -> Result<Report, BackupError> {
+    let (Some(oldest), Some(newest)) = (timeline.all().first(), newest) else {
+        return Ok(Report(String::new(), json!([])));
+    };
+    let (mut text, mut listed) = (String::new(), Vec::new());
+    let mut erased = repository.erasures(oldest.since).await?;
+    erased.retain(|range| !range.is_purge);
+    for ranges in erased.chunk_by(|a, b| a.time == b.time) {
+        let time = ranges[0].time;
+        let names = ranges.iter().map(|it| it.name.clone().unwrap_or_else(|| it.table.to_string()));
+        let (tables, expires) =
+            (Vec::from_iter(names), skein_backup::pruned_by(newest.cut.settings.schedule, time));
+        let backups = timeline.without_archive().filter(|id| id.since < time).count();
+        text += &format!(
+            "erased from {} at {}: never restored, but still in {} that the schedule prunes by {}\n",
+            tables.join(", "),
+            moment(time),
+            output::count(backups, "backup"),
+            &moment(expires)[..10]
+        );
+        listed.push(json!({"time": time.0, "tables": tables, "backups": backups, "expires": expires.0}));
+    }
+    Ok(Report(text, listed.into()))
+}
+
 async fn list(args: &RepositoryArgs) -> Result<Report, BackupError> {
     let repository = find(args).await?;
     let (timeline, unreadable) = repository.readable(&repository.timeline().await?).await?;
@@ -308,9 +339,10 @@ async fn list(args: &RepositoryArgs) -> Result<Report, BackupError> {
     let damaged = timeline.damaged().iter();
     let damaged: String =
         damaged.map(|id| format!("{:016x}  {}  damaged\n", id.number, moment(id.until))).collect();
+    let Report(erased, erasures) = erasures(&repository, &timeline, backups.last()).await?;
     Ok(Report(
-        lines(&backups) + &damaged + text.trim_end() + &repository.about_earlier_cells(),
-        json!({"cell": repository.cell(), "backups": listed, "damaged": timeline.damaged(), "restorable": spans}),
+        lines(&backups) + &damaged + &erased + text.trim_end() + &repository.about_earlier_cells(),
+        json!({"cell": repository.cell(), "backups": listed, "damaged": timeline.damaged(), "restorable": spans, "erasures": erasures}),
     ))
 }
 

@@ -113,7 +113,11 @@ pub fn if_new(target: TargetArgs, dir: &Path, may_be_empty: bool) -> Result<(), 
 }
 
 async fn snapshot(repository: &RepositoryArgs, at: Option<TxClock>) -> Result<Snapshot, CliError> {
-    async { find(repository).await?.snapshot(at).await }.await.map_err(cannot("restore"))
+    let opened = async {
+        let mut snapshot = find(repository).await?.snapshot(at).await?;
+        snapshot.omit_erased_copies(skein_apps::trigger_event).await.map(|()| snapshot)
+    };
+    opened.await.map_err(cannot("restore"))
 }
 
 /// Returns the timestamp of the newest backup of any cell in the target, or fails if it is too far
@@ -208,11 +212,17 @@ fn into_directory(repository: &RepositoryArgs, choices: Choices<'_>, dir: &Path)
             moment(snapshot.preceding_backup())
         ));
     }
-    if snapshot.may_have_older_keys() {
-        output::err(
-            "note: keys under /catalog changed around this timestamp; they are restored as the last backup \
-             or archive before it saw them",
-        );
+    let keys = runtime.block_on(snapshot.catalog_keys()).map_err(cannot("restore"))?;
+    for (is_exact, what) in
+        [(snapshot.has_exact_schema(), "the schema"), (keys.is_exact, "a key under /catalog")]
+    {
+        if !is_exact {
+            output::err(format_args!(
+                "warning: {what} changed at an unrecorded time between {} and {}; the earlier state is restored",
+                moment(snapshot.preceding_backup()),
+                moment(snapshot.cut().time)
+            ));
+        }
     }
     let (identity, rows) = fill(runtime, &snapshot, choices, dir)?;
     let (cell, host) = (identity.cell.to_string(), identity.host.to_string());

@@ -41,6 +41,8 @@ const FROM: Parameter = Parameter::query(
     "from",
     "Work in steps. It is empty in the first request, and then the `next` field of the previous response.",
 );
+const SOURCE: Parameter =
+    Parameter::query("source", "The cell, the table ID and the timestamp of the rows, separated by commas.");
 const TARGET: Parameter = Parameter::query("target", "The address of the backup target.").required();
 
 /// This crate's entries in the route table.
@@ -90,7 +92,7 @@ fn routes() -> Vec<Route> {
         })
         .summary("Restore a range of rows (used by `skein restore`).")
         .body("application/octet-stream", "Value")
-        .parameters(&[TABLE, PREFIX, SCAN_KEY, END, FROM, DRY_RUN, SKIP_TRIGGERS])
+        .parameters(&[TABLE, SOURCE, PREFIX, SCAN_KEY, END, FROM, DRY_RUN, SKIP_TRIGGERS])
         .label("table-rows"),
     ]
 }
@@ -99,6 +101,7 @@ fn routes() -> Vec<Route> {
 /// and adds a [`FinalArchive`] to the server's shared state.
 pub fn install(cell: &Cell, server: &mut Extensions, target: Option<Target>) {
     server.routes.extend(routes());
+    crate::erasures::erasers::install(cell);
     let reports = Reports::default();
     server.shared.insert(reports.clone());
     cell.start_job(WatchBackups(reports.clone()));

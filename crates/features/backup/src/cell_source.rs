@@ -119,6 +119,8 @@ impl CellSource {
                 let (oldest, purged) = self.monitor().horizon(table, step_deadline()).await?;
                 Response::Horizon(Horizon { oldest, is_purge: purged != TxClock::ZERO && purged == oldest })
             }
+            Request::Restores => Response::Restores(self.state().restores().cloned().collect()),
+            Request::AwaitEvents(until) => Response::EventsUntil(self.await_events(until).await?),
             Request::Remembers(number) => Response::Yes(
                 self.read_boxed(BACKUPS, key(number), None, step_deadline()).await?.value.is_some(),
             ),
@@ -141,9 +143,30 @@ impl CellSource {
         }
     }
 
+    /// A timestamp that covers every write acknowledged so far.
+    async fn present(&self) -> Result<TxClock, RequestError> {
+        Ok(self.scan(ScanRequest::keys(BACKUPS, Bytes::new(), None), step_deadline()).await?.until())
+    }
+
+    async fn await_events(&self, until: TxClock) -> Result<Option<TxClock>, RequestError> {
+        let state = self.state();
+        let firing = state.apps.triggers.iter().filter(|it| it.is_on && state.schema.is_backed_up(it.table));
+        let tables = BTreeSet::from_iter(firing.map(|trigger| trigger.table));
+        for &table in &tables {
+            // This pick waits for the range operations on a table with triggers.
+            let changes =
+                scan_of(table, Window { pick: Pick::Incremental, since: until.prev(), until }, Bytes::new());
+            match async { self.scan(changes, step_deadline()).await?.next(1, 0).await }.await {
+                Ok(_) | Err(RequestError::Gone { .. } | RequestError::TableDropped { .. }) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(if tables.is_empty() { None } else { Some(self.present().await?) })
+    }
+
     async fn cut(&self) -> Result<Cut, RequestError> {
         let deadline = step_deadline();
-        let time = self.scan(ScanRequest::keys(BACKUPS, Bytes::new(), None), deadline).await?.until();
+        let time = self.present().await?;
         // Read the catalog after choosing the timestamp, so that it includes every table and author
         // that existed at that timestamp.
         let state = self.catalog().read_linearizable(deadline).await?;

@@ -4,6 +4,7 @@
 //! completes it at its original cut (snapshot timestamp), and then adds an incremental backup.
 
 mod copy;
+mod from_archive;
 mod runs;
 
 use crate::catalog_keys;
@@ -14,14 +15,16 @@ use crate::{BackupError, BackupId, Coverage, Kind, Manifest, Repository, Target,
 use bytes::Bytes;
 use copy::CatalogKeys;
 use runs::Checkpoint;
+use skein_catalog::backups::Restored;
 use skein_model::system_tables::CATALOG_KEYS;
-use skein_model::{CellVersion, Pick, TxClock, Window};
+use skein_model::{CellVersion, Pick, TableId, TxClock, Window};
+use skein_storage::rows::ScanRow;
 use std::time::Duration;
 
 /// How often a backup starts again because a table was purged while it ran.
 const RESTARTS_MAX: usize = 3;
 /// A new full backup is taken after this many incremental backups.
-const CHAIN_MAX: usize = 64;
+pub(crate) const CHAIN_MAX: usize = 64;
 /// How long history stays pinned after a job dies.
 const PIN_LASTS: Duration = Duration::from_secs(3600);
 
@@ -149,6 +152,7 @@ impl Job<'_> {
     /// outgrown their full backup, or if `full` is set.
     pub async fn back_up(&self, cut: &Cut, keys: &Page, full: bool) -> Result<Vec<Manifest>, BackupError> {
         let mut plan = self.plan(cut, full).await?;
+        self.record_erasures(plan.chain.first().map_or(TxClock::ZERO, |parent| parent.id.until), cut).await?;
         let resumed = self.complete_interrupted(cut, &plan.chain).await?;
         if let Some(resumed) = &resumed {
             plan = self.plan(cut, full && resumed.id.kind != Kind::Full).await?;
@@ -257,6 +261,42 @@ impl Job<'_> {
         }
     }
 
+    /// Reads the rows that were added in a period to a small table whose rows never change.
+    pub(crate) async fn new_rows(
+        &self,
+        table: TableId,
+        since: TxClock,
+        until: TxClock,
+    ) -> Result<Vec<ScanRow>, BackupError> {
+        let (mut window, mut rows) = (Window { pick: Pick::Incremental, since, until }, Vec::new());
+        let mut next = Some((Bytes::new(), TxClock::MAX));
+        while let Some(from) = next.clone() {
+            match self.ask(Request::Rows { table, window, from, urgent: true }).await {
+                Ok(Response::Rows(page)) => {
+                    rows.extend(page.rows()?);
+                    next = page.next;
+                }
+                // This pick examines all rows, but needs no history.
+                Err(BackupError::Source(SourceError::Gone)) if window.pick != Pick::Latest => {
+                    window.pick = Pick::Latest
+                }
+                other => return other.and(Err(odd_answer())),
+            }
+        }
+        Ok(rows)
+    }
+
+    /// The restores that have led to the cell, oldest first.
+    pub(crate) async fn restores(&self, cut: &Cut) -> Result<Vec<Restored>, BackupError> {
+        if cut.restored.is_none() || !cut.has_format_4() {
+            return Ok(Vec::new());
+        }
+        match self.ask(Request::Restores).await? {
+            Response::Restores(restores) => Ok(restores),
+            _ => Err(odd_answer()),
+        }
+    }
+
     /// Archives the changes after `parent`, up to a cut. `keys` comes from [`Job::catalog_keys`],
     /// as does `parent_keys` if the keys that `parent` restores are known. If nothing has changed,
     /// nothing is written unless `always` is set.
@@ -278,9 +318,11 @@ impl Job<'_> {
             }
             _ => Some(CatalogKeys::All(keys.clone())),
         };
+        let has_erasures = self.record_erasures(parent.id.until, cut).await?;
         let part = self.begin(cut, Kind::Archive, Some(parent));
         let manifest = self.copy(part, std::slice::from_ref(parent), keys).await?;
         let is_news = !manifest.runs.is_empty()
+            || has_erasures
             || cut.settings != parent.cut.settings
             || manifest.id.coverage != Coverage::Exact
             || manifest.tables.iter().any(|table| table.whole);
@@ -334,6 +376,6 @@ fn unless_damaged<T: Default>(result: Result<T, BackupError>) -> Result<T, Backu
     if let Err(BackupError::Damaged { .. }) = result { Ok(T::default()) } else { result }
 }
 
-fn odd_answer() -> BackupError {
+pub(crate) fn odd_answer() -> BackupError {
     SourceError::Refused("the server's response does not match the request".into()).into()
 }

@@ -4,15 +4,18 @@
 //!
 //! Start with the I/O-free modules: [`block`], `frame`, `manifest`, `history` and `timeline`. Next,
 //! read [`source`] and `target`, which a backup job reads from and writes to, followed by the jobs
-//! themselves: `create` with `catalog_keys`, `snapshot` with `reader`, `verify` and `prune`. The
-//! remaining modules run on a cell: `cell_source`, `watchdog`, `scheduler`, `restore` and `api`.
+//! themselves: `create` with `catalog_keys`, `snapshot` with `reader`, `catalog_history` and
+//! `erasures`, `verify` and `prune`. The remaining modules run on a cell: `cell_source`,
+//! `watchdog`, `scheduler`, `restore` and `api`.
 #![forbid(unsafe_code)]
 
 mod api;
 pub mod block;
+mod catalog_history;
 mod catalog_keys;
 mod cell_source;
 mod create;
+mod erasures;
 mod error;
 mod frame;
 mod history;
@@ -29,8 +32,10 @@ mod verify;
 mod watchdog;
 
 pub use api::install;
+pub use catalog_history::RestoredKeys;
 pub use cell_source::CellSource;
 pub use create::{Job, Plan, Progress};
+pub use erasures::{ErasedRange, EventDecoder, pruned_by};
 pub use error::BackupError;
 pub use frame::Key;
 pub use manifest::{BackupId, Coverage, History, Kind, Manifest, TableBackup};

@@ -9,6 +9,7 @@ use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use skein_api::format::moment;
+use skein_catalog::backups::Restored;
 use skein_model::{CellVersion, TableId, TxClock};
 use std::collections::BTreeMap;
 use std::fmt;
@@ -126,6 +127,13 @@ pub struct Manifest {
     /// timestamp before which this backup cannot restore it.
     #[serde(default)]
     pub(crate) gaps: BTreeMap<TableId, TxClock>,
+    /// The changes to trigger events shortly after the backup's timestamp. A range operation writes
+    /// its events after it has committed, so some of them may belong to this backup.
+    #[serde(default)]
+    pub(crate) late_events: Vec<TableBackup>,
+    /// The restores that have led to the cell, oldest first.
+    #[serde(default)]
+    pub(crate) restores: Vec<Restored>,
 }
 
 /// The superseded versions and deletions of one table.
@@ -193,7 +201,7 @@ impl Manifest {
 
     /// The copies of all tables and of their history.
     pub fn copies(&self) -> impl Iterator<Item = &TableBackup> {
-        self.tables.iter().chain(self.history.iter().map(|history| &history.saved))
+        self.tables.iter().chain(self.history.iter().map(|history| &history.saved)).chain(&self.late_events)
     }
 
     /// Decodes the contents of the manifest file named `file`.

@@ -163,6 +163,8 @@ mod tests {
                 remembered: true,
                 history: vec![],
                 gaps: Default::default(),
+                late_events: vec![],
+                restores: vec![],
             })
             .await
             .unwrap();

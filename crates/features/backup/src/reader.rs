@@ -1,15 +1,19 @@
 //! A k-way merge of a table's copies in several backups, each of which is read block by block.
 
 use crate::block::{self, Digest};
+use crate::erasures::Erased;
 use crate::frame::Framing;
 use crate::manifest::{Attempts, Segment};
 use crate::target::patiently;
 use crate::{BackupError, BackupId, Manifest, Repository, TableBackup};
 use bytes::Bytes;
-use skein_model::{KeyRange, TxClock};
+use skein_model::apps::RowChange;
+use skein_model::system_tables::{APP_CHANGED_VALUES, APP_EVENTS};
+use skein_model::{KeyRange, TableId, TxClock};
 use skein_storage::rows::ScanRow;
 use std::cmp::Reverse;
 use std::collections::VecDeque;
+use std::sync::Arc;
 use std::time::Duration;
 
 /// The total read-ahead budget for all backups in a chain, in bytes.
@@ -26,12 +30,36 @@ pub struct TableReader {
     range: KeyRange,
     /// The key and timestamp of the last merged version.
     last: Option<(Bytes, TxClock)>,
+    erased: Option<(TableId, Arc<Erased>)>,
+    /// Whether a version that was written after a timestamp is part of the state at that timestamp.
+    is_late: fn(&ScanRow, TxClock) -> bool,
 }
 
 impl TableReader {
     pub(crate) fn new(layers: Vec<TableBackupReader>, at: TxClock, range: KeyRange) -> TableReader {
         let layers = layers.into_iter().map(|reader| (reader, VecDeque::new())).collect();
-        TableReader { layers, at, range, last: None }
+        TableReader { layers, at, range, last: None, erased: None, is_late: |_, _| false }
+    }
+
+    /// Includes the trigger events that earlier range operations have written late, and the copied
+    /// values that those may need. An app deletes the copies that no event refers to.
+    pub(crate) fn with_late_events(self, table: TableId) -> TableReader {
+        let is_late: fn(&ScanRow, TxClock) -> bool = match table {
+            APP_EVENTS => |row, at| {
+                row.value
+                    .as_ref()
+                    .and_then(|it| RowChange::backdated_time(&it.bytes))
+                    .is_some_and(|time| time <= at)
+            },
+            APP_CHANGED_VALUES => |row, _| row.value.is_some(),
+            _ => return self,
+        };
+        TableReader { is_late, ..self }
+    }
+
+    /// Omits the erased versions of the table.
+    pub(crate) fn without(self, table: TableId, erased: &Arc<Erased>) -> TableReader {
+        TableReader { erased: Some((table, erased.clone())), ..self }
     }
 
     /// Returns the next batch of live rows, or `None` at the end.
@@ -66,7 +94,7 @@ impl TableReader {
                     if 1 < layers {
                         reader.release_large_value(&mut block, ahead);
                     }
-                    block.retain(|version| version.time <= self.at);
+                    block.retain(|version| version.time <= self.at || (self.is_late)(version, self.at));
                     *versions = block.into();
                 }
             }
@@ -86,7 +114,9 @@ impl TableReader {
             for mut row in rows {
                 let before = self.last.replace((row.key.clone(), row.time));
                 let successor = before.filter(|(key, _)| *key == row.key).map(|(_, time)| time);
-                if successor != Some(row.time) && self.range.contains(&row.key) {
+                let is_erased =
+                    || self.erased.as_ref().is_some_and(|(table, erased)| erased.omits(*table, &row));
+                if successor != Some(row.time) && self.range.contains(&row.key) && !is_erased() {
                     // Only the last version of a block can have been released. All its copies have
                     // the same value.
                     if place(&row) == (&key, time)

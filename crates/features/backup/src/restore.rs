@@ -17,7 +17,7 @@ use skein_cell::{Cell, CellOptions, ScanRequest, codec, step_deadline};
 use skein_cohort::clock::CEILING_LEAD_MICROS;
 use skein_model::access::AccessState;
 use skein_model::apps::{AppChange, AppState, STATE_KEY};
-use skein_model::system_tables::{APP_CODE, BACKUPS, CATALOG_KEYS, OUTCOMES, REPLICATED_TOMBSTONES};
+use skein_model::system_tables::{APP_CODE, BACKUPS, OUTCOMES, REPLICATED_TOMBSTONES};
 use skein_model::{Cohort, KeyRange, RaftGroupId, TableId, TxClock, TxId, row_hash};
 use skein_storage::blocking;
 use skein_storage::drives::{Drives, RealDrives};
@@ -75,7 +75,8 @@ struct Checkpoint {
 impl Checkpoint {
     fn task(options: &CellOptions, snapshot: &Snapshot, shape: RestoreOptions) -> String {
         let history = shape.history.then(|| snapshot.chain_since());
-        let content = (snapshot.tables(), &snapshot.settings.users, snapshot.retained_history().ok());
+        let erased = snapshot.erased.ranges.last();
+        let content = (snapshot.tables(), &snapshot.settings.users, snapshot.retained_history().ok(), erased);
         let content = xxhash_rust::xxh3::xxh3_64(&codec::to_value(&content).bytes);
         format!("{} {} {} {history:?} {content} {shape:?}", options.store, snapshot.cut().cell, snapshot.at)
     }
@@ -384,6 +385,8 @@ async fn found(
             &BASE64_STANDARD.decode(times)?,
         )?));
     }
+    let earlier = snapshot.chain[0].restores.clone();
+    changes.extend((!earlier.is_empty()).then_some(BackupChange::EarlierRestores(earlier)));
     if shape.schedule {
         let inherit = |address| ExpectedTarget { address, host: None, since: start, is_inherited: true };
         changes.push(BackupChange::Schedule(settings.schedule));
@@ -400,18 +403,11 @@ async fn found(
         let change = GeoChange::Restored(tables.iter().map(former).collect());
         cell.change_catalog(Command::Geo { group: name.clone(), change }, step_deadline()).await?;
     }
-    let mut keys = snapshot.read(CATALOG_KEYS, KeyRange::ALL);
-    while let Some(rows) = keys.next().await? {
-        for rows in rows.chunks(32) {
-            let keys =
-                rows.iter().filter_map(|row| Some((std::str::from_utf8(&row.key).ok()?, row.value.clone()?)));
-            try_join_all(
-                keys.map(|(key, value)| {
-                    cell.catalog().put_key(key, value, KeyExpect::Absent, step_deadline())
-                }),
-            )
-            .await?;
-        }
+    for keys in Vec::from_iter(snapshot.catalog_keys().await?.values).chunks(32) {
+        let keys =
+            keys.iter().filter_map(|(key, value)| Some((std::str::from_utf8(key).ok()?, value.clone())));
+        let put = |(key, value)| cell.catalog().put_key(key, value, KeyExpect::Absent, step_deadline());
+        try_join_all(keys.map(put)).await?;
     }
     if let Some(apps) = snapshot.apps().await? {
         cell.change_catalog(Command::Apps(AppChange::Restored(apps)), step_deadline()).await?;

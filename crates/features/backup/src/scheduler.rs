@@ -31,6 +31,8 @@ const IDLE_EVERY: Duration = Duration::from_secs(60);
 const RENEW_EVERY: Duration = Duration::from_secs(2);
 const READ_EVERY: Duration = Duration::from_secs(7 * 86_400);
 const PIN_EVERY: Duration = Duration::from_secs(3600);
+/// The minimum interval at which the pin follows the archive, because that changes the catalog.
+const PIN_MOVES_EVERY: Duration = Duration::from_secs(5);
 /// The maximum pause before a failed backup is retried.
 const RETRY_MAX: Duration = Duration::from_secs(600);
 /// The number of recent archive parts that the cell remembers having written.
@@ -252,15 +254,34 @@ impl Scheduler<'_> {
         while self.renew_lease(false).await != Ok(false) {
             let status = locked(&self.status).clone();
             self.report(&status, status.lag(self.cell.now()));
-            let is_due = pinned.is_none_or(|(time, at)| time != status.backed_up || PIN_EVERY < at.elapsed());
-            if is_due && !self.schedule().paused && self.pin(status.backed_up).await.is_ok() {
-                pinned = Some((status.backed_up, Instant::now()));
+            let needed = self.needed_since(&status, pinned);
+            let is_due = pinned.is_none_or(|(time, at)| time != needed || PIN_EVERY < at.elapsed());
+            if is_due && !self.schedule().paused && self.pin(needed).await.is_ok() {
+                pinned = Some((needed, Instant::now()));
             }
             sleep(RENEW_EVERY).await;
         }
     }
 
-    /// Pins the history since the last backup, which the next incremental backup needs.
+    /// The timestamp from which the next backup needs the cell's history. That is the last backup
+    /// or, if a table's retention is shorter, the end of the archive, which has the rest.
+    fn needed_since(&self, status: &BackupStatus, pinned: Option<(Option<u64>, Instant)>) -> Option<u64> {
+        let (needed, schema) = (status.backed_up.max(pinned.and_then(|(time, _)| time)), self.cell.schema());
+        let outlasts =
+            |retain: Retain| needed.is_some_and(|time| time < retain.oldest_readable(self.cell.now()).0);
+        let is_too_old =
+            schema.tables().any(|(_, table)| schema.is_backed_up(table.id) && outlasts(table.retain));
+        // A running backup reads at its own cut.
+        if is_too_old
+            && !status.running
+            && pinned.is_none_or(|(_, at)| scaled(PIN_MOVES_EVERY) < at.elapsed())
+        {
+            return needed.max(locked(&self.newest).as_ref().map(|newest| newest.manifest.id.until.0));
+        }
+        needed
+    }
+
+    /// Pins the history that the next incremental backup needs.
     async fn pin(&self, since: Option<u64>) -> Result<(), BackupError> {
         let (holder, time) = (
             skein_model::row_hash(BACKUPS, &BackupStatus::key(&self.expected)).into(),

@@ -1,6 +1,7 @@
 //! Point-in-time reads from backups: merges a full backup and its chain of increments into the rows
 //! at one timestamp.
 
+use crate::erasures::Erased;
 use crate::history::{complete_since, is_longer, retained_tables};
 use crate::reader::{TableBackupReader, TableReader};
 use crate::source::{Cut, Settings};
@@ -10,6 +11,7 @@ use skein_model::system_tables::CATALOG_KEYS;
 use skein_model::system_tables::IDEMPOTENCY_RECORDS;
 use skein_model::{KeyRange, Schema, TableId, TxClock};
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 /// A cell's state at one point in time.
 pub struct Snapshot {
@@ -28,6 +30,9 @@ pub struct Snapshot {
     pub settings_outdated_since: Option<TxClock>,
     /// The error that names the required release, if later backups need another one.
     pub other_release: Option<BackupError>,
+    /// The schema's text at the timestamp, if the backups know when it changed.
+    pub(crate) exact_schema: Option<String>,
+    pub(crate) erased: Arc<Erased>,
 }
 
 impl Repository {
@@ -79,7 +84,7 @@ impl Repository {
         let (readable, other_release) = self.readable(timeline).await?;
         let (saved, settings) = self.newest_settings(&readable, &chain[0]).await?;
         let settings_outdated_since = (saved < newest).then_some(saved);
-        Ok(Snapshot {
+        let mut snapshot = Snapshot {
             repository: self.clone(),
             chain,
             at,
@@ -87,7 +92,12 @@ impl Repository {
             settings,
             settings_outdated_since,
             other_release,
-        })
+            exact_schema: None,
+            erased: Arc::default(),
+        };
+        snapshot.exact_schema = snapshot.read_schema().await?;
+        snapshot.erased = Arc::new(Erased::new(snapshot.read_erasures(timeline).await?));
+        Ok(snapshot)
     }
 
     /// The timestamp and settings of the newest readable backup at or after `from`.
@@ -147,27 +157,24 @@ impl Snapshot {
         self.chain[0].id.since
     }
 
-    /// Whether a key under `/catalog` changed between the two backups around the snapshot's
-    /// timestamp, so that it may be restored with a value from before that timestamp.
-    pub fn may_have_older_keys(&self) -> bool {
-        let mut digests = self.chain.iter().map(|it| it.table(CATALOG_KEYS).map(|saved| saved.digest));
-        let next = digests.next().flatten();
-        self.at < self.chain[0].id.until && next.is_some() && next != digests.flatten().next()
+    /// Whether the backups know which schema was in effect at the snapshot's timestamp.
+    pub fn has_exact_schema(&self) -> bool {
+        self.exact_schema.is_some()
     }
 
-    /// The schemas of the backups before and after the snapshot's timestamp.
+    /// The exact schema twice, or else those of the backups before and after the timestamp.
     fn schemas(&self) -> Result<[Schema; 2], BackupError> {
         let after = &self.chain[0];
         let before = self.chain.get(1).filter(|_| self.at < after.id.until).unwrap_or(after);
         let parse = |backup: &Manifest| {
-            Schema::parse(&backup.cut.schema)
+            Schema::parse(self.exact_schema.as_ref().unwrap_or(&backup.cut.schema))
                 .map_err(|why| BackupError::damaged(&self.repository.manifest_file(backup.id), why))
         };
         Ok([parse(before)?, parse(after)?])
     }
 
-    /// The schema of the last backup at or before the snapshot's timestamp, plus the tables that
-    /// the next backup adds and the retention periods that it lengthens.
+    /// The schema at the snapshot's timestamp. If that is unknown, it is the schema of the
+    /// preceding backup, plus the next one's new tables and longer retention periods.
     pub fn schema(&self) -> Result<Schema, BackupError> {
         let [mut schema, after] = self.schemas()?;
         let mut settings = after.settings();
@@ -229,30 +236,39 @@ impl Snapshot {
         Ok(retained.filter(|it| tables.contains(it) && schema.has(*it)).map(|it| (it, since(it))).collect())
     }
 
-    /// Reads a key range from a table, from [`CATALOG_KEYS`], or from the transaction outcomes.
+    /// Reads a key range from a table, or from the transaction outcomes.
     pub fn read(&self, table: TableId, range: KeyRange) -> TableReader {
-        self.reader(table, range, false)
+        self.reader(table, range, self.at, false)
     }
 
     /// Like [`Snapshot::read`], but also reads the versions that precede the full backup.
     pub fn read_history(&self, table: TableId, range: KeyRange) -> TableReader {
-        self.reader(table, range, true)
+        self.reader(table, range, self.at, true)
     }
 
-    fn reader(&self, table: TableId, range: KeyRange, with_history: bool) -> TableReader {
-        let mut layers = Vec::new();
+    pub(crate) fn reader(
+        &self,
+        table: TableId,
+        range: KeyRange,
+        at: TxClock,
+        with_history: bool,
+    ) -> TableReader {
+        let late = self.chain[0].late_events.iter().filter(|saved| saved.id == table);
+        let mut layers = Vec::from_iter(
+            late.map(|saved| TableBackupReader::new(&self.repository, &self.chain[0], saved, &range.start)),
+        );
         for backup in &self.chain {
             let mut add = |saved: &TableBackup| {
                 layers.push(TableBackupReader::new(&self.repository, backup, saved, &range.start));
             };
             // A copy of the history may lack versions that were visible before it starts.
-            let is_wanted = if table == CATALOG_KEYS { self.at < backup.id.until } else { with_history };
-            if let Some(history) = backup.history_of(table).filter(|it| is_wanted && it.since <= self.at) {
+            let is_wanted = if table == CATALOG_KEYS { at < backup.id.until } else { with_history };
+            if let Some(history) = backup.history_of(table).filter(|it| is_wanted && it.since <= at) {
                 add(&history.saved);
             }
             // A copy of the catalog's keys describes only the timestamp of its backup, and an
             // archive part has none if they are unchanged.
-            if table == CATALOG_KEYS && (backup.table(table).is_none() || self.at < backup.id.until) {
+            if table == CATALOG_KEYS && (backup.table(table).is_none() || at < backup.id.until) {
                 continue;
             }
             let Some(saved) = backup.table(table) else { break };
@@ -261,6 +277,6 @@ impl Snapshot {
                 break;
             }
         }
-        TableReader::new(layers, self.at, range)
+        TableReader::new(layers, at, range).with_late_events(table).without(table, &self.erased)
     }
 }

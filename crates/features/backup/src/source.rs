@@ -6,7 +6,7 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use skein_catalog::backups::BackupSchedule;
+use skein_catalog::backups::{BackupSchedule, Restored};
 use skein_model::large::SavedChunk;
 use skein_model::{CellVersion, TableId, TxClock, Window, binary};
 use skein_storage::rows::ScanRow;
@@ -53,6 +53,11 @@ pub enum Request {
     Remembers(u64),
     /// Asks how far back a table's history goes. Requires cell version 0.10.
     Horizon(TableId),
+    /// Asks for the restores that have led to the cell. Requires cell version 0.10.
+    Restores,
+    /// Waits until the range operations up to this timestamp have written their trigger events.
+    /// Requires cell version 0.10.
+    AwaitEvents(TxClock),
 }
 
 /// The response to a [`Request`].
@@ -66,6 +71,11 @@ pub enum Response {
     Yes(bool),
     /// The response to [`Request::Horizon`].
     Horizon(Horizon),
+    /// The response to [`Request::Restores`], oldest first.
+    Restores(Vec<Restored>),
+    /// The response to [`Request::AwaitEvents`]: a timestamp after those events, or `None` if the
+    /// cell has no triggers.
+    EventsUntil(Option<TxClock>),
 }
 
 /// The start of a table's history.

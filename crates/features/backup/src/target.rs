@@ -5,6 +5,7 @@
 //! CELL/runs/NUMBER-N    the blocks of the backup with this number
 //! CELL/unfinished/NAME  a checkpoint of a backup that is running, or was interrupted
 //! CELL/damaged/ID       what a check has found wrong with that backup
+//! CELL/erasures/NAME    key ranges that no restore may return
 //! CELL/trash/TIME       the files that a prune found unneeded at that time
 //! ```
 //!
@@ -414,7 +415,7 @@ impl Repository {
         if self.target.device.is_none() {
             return Ok(files);
         }
-        for folder in ["", "backups/", "runs/", "unfinished/", "damaged/", "trash/"] {
+        for folder in ["", "backups/", "runs/", "unfinished/", "damaged/", "erasures/", "trash/"] {
             let folder = format!("{}/{folder}", self.cell);
             let listing = self.in_directory(folder.clone(), move |path| {
                 let mut files = Vec::new();

@@ -1,12 +1,14 @@
 //! Verifies the integrity of backups without restoring them.
 
 use crate::block::Digest;
+use crate::erasures::Erased;
 use crate::manifest::TableBackup;
 use crate::reader::TableBackupReader;
-use crate::{BackupError, BackupId, Kind, Manifest, Progress, Repository, Snapshot, Timeline};
+use crate::{BackupError, BackupId, ErasedRange, Kind, Manifest, Progress, Repository, Snapshot, Timeline};
 use skein_api::format::moment;
-use skein_model::KeyRange;
+use skein_model::{KeyRange, TxClock};
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 /// How thoroughly backups are checked.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -50,13 +52,18 @@ impl Repository {
         let manifests = self.manifests(ids.iter().copied().collect()).await;
         let any_readable = manifests.iter().any(Result::is_ok);
         let mut faults = BTreeMap::new();
+        let erasures = if any_readable && depth != Depth::Sizes {
+            self.erasures(TxClock::ZERO).await?
+        } else {
+            Vec::new()
+        };
         for (id, manifest) in ids.iter().zip(manifests) {
             let check = async {
                 let manifest = manifest?;
                 self.check_files(&timeline, &manifest, &runs)?;
                 if depth == Depth::Read || depth == Depth::ReadNewest && newest_full <= Some(id.until) {
                     self.read_all(&manifest, progress).await?;
-                    self.compare_with_full(&timeline, *id, &faults).await?;
+                    self.compare_with_full(&timeline, *id, &faults, &erasures).await?;
                 } else if recorded.damaged().contains(id) {
                     return Err(self.known_damage(*id));
                 }
@@ -149,14 +156,19 @@ impl Repository {
         Ok(())
     }
 
-    /// The digest of a table in a full backup, without any tombstones and expired rows.
-    async fn digest_of_live_rows(&self, full: &Manifest, saved: &TableBackup) -> Result<Digest, BackupError> {
-        if !full.cut.is_replicated(saved.id) {
+    /// The digest of a table in a full backup, without tombstones, expired and erased rows.
+    async fn digest_of_live_rows(
+        &self,
+        full: &Manifest,
+        saved: &TableBackup,
+        erased: &Erased,
+    ) -> Result<Digest, BackupError> {
+        if !full.cut.is_replicated(saved.id) && !erased.ranges.touches(saved.id) {
             return Ok(saved.digest);
         }
         let (mut reader, mut digest) = (TableBackupReader::new(self, full, saved, &[]), Digest::default());
         while let Some(mut rows) = reader.next(2 << 20).await? {
-            rows.retain(|row| row.is_live_at(full.id.until));
+            rows.retain(|row| row.is_live_at(full.id.until) && !erased.omits(saved.id, row));
             digest += Digest::of(&rows);
         }
         Ok(digest)
@@ -169,6 +181,7 @@ impl Repository {
         timeline: &Timeline,
         id: BackupId,
         faults: &BTreeMap<BackupId, BackupError>,
+        erasures: &[ErasedRange],
     ) -> Result<(), BackupError> {
         let full =
             timeline.all().range(id..).take_while(|it| it.until == id.until).find(|it| it.kind == Kind::Full);
@@ -176,7 +189,9 @@ impl Repository {
         let Some(full) = full.filter(|_| compares) else { return Ok(()) };
         // A damaged manifest is reported when its own backup is checked.
         let Ok(full) = self.manifest(*full).await else { return Ok(()) };
-        let chain = self.sound_chain(timeline, id).await?;
+        let mut chain = self.sound_chain(timeline, id).await?;
+        chain[0].late_events.clear();
+        let erased = Arc::new(Erased::new(erasures.iter().cloned()));
         let snapshot = Snapshot {
             repository: self.clone(),
             chain,
@@ -185,14 +200,18 @@ impl Repository {
             settings: full.cut.settings.clone(),
             settings_outdated_since: None,
             other_release: None,
+            exact_schema: None,
+            erased: erased.clone(),
         };
-        let tables: BTreeSet<_> = snapshot.tables().into_iter().collect();
+        let mut tables: BTreeSet<_> = snapshot.tables().into_iter().collect();
+        // The cell erases its own copies of rows later, and leaves no tombstones.
+        tables.retain(|table| !table.is_reserved() || erased.ranges.last().is_none());
         for saved in full.tables.iter().filter(|saved| tables.contains(&saved.id)) {
             let (mut reader, mut digest) = (snapshot.read(saved.id, KeyRange::ALL), Digest::default());
             while let Some(rows) = reader.next().await? {
                 digest += Digest::of(&rows);
             }
-            let expected = match self.digest_of_live_rows(&full, saved).await {
+            let expected = match self.digest_of_live_rows(&full, saved, &erased).await {
                 // The damage is in the full backup, so it must not be attributed to the increment.
                 Err(BackupError::Damaged { .. }) => continue,
                 expected => expected?,

@@ -176,10 +176,6 @@ impl<'a> Changes<'a> {
 
     /// Sends a request, and adds up its changes.
     pub(super) async fn send(&mut self, what: &str, call: Call) -> Result<(), CliError> {
-        // The last batch of rows may have ended the operation.
-        if self.next.is_none() && !self.is_dry_run {
-            return Ok(());
-        }
         let mut tries = 1;
         let body: RewindBody = loop {
             let sent = self.admin.call(call.clone().slow()).await;

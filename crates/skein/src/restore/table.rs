@@ -161,7 +161,9 @@ impl TableCopy<'_> {
     }
 
     async fn put(&self, changes: &mut Changes<'_>, part: Replacement) -> Result<(), CliError> {
-        let call = about(Method::PUT, self.into, &format!("/rows?{}", changes.query()));
+        let (cell, table, at) = (self.snapshot.repository.cell(), self.id, self.snapshot.at);
+        let path = format!("/rows?source={cell},{table},{at}&{}", changes.query());
+        let call = about(Method::PUT, self.into, &path);
         changes.send(self.what, call.body(source::encode(&part))).await
     }
 

@@ -9,6 +9,8 @@ mod uniqueness;
 
 use crate::api::{message, not_from_skein};
 use crate::block;
+use crate::cell_source::CellSource;
+use crate::erasures::{ErasedRanges, ranges_of};
 use crate::source::Replacement;
 use differences::{Counts, Moment, RowPairs, STEP};
 use rewrite::{BackupRows, Goal, Rewrite};
@@ -20,7 +22,9 @@ use skein_model::{ContentType, KeyRange, TableId, TxClock, Value};
 use skein_server::View;
 use skein_server::handlers::table_names;
 use skein_server::http::headers::RequestHeaders;
-use skein_server::http::params::{Place, RawParams, encode, flag, key_bytes, parameter, parameters, time};
+use skein_server::http::params::{
+    Place, RawParams, encode, flag, key_bytes, parameter, parameters, text, time,
+};
 use skein_server::http::problem::{HttpResult, Kind, Problem, json_response};
 use skein_server::http::request_body::RequestBody;
 use skein_server::http::rows::RowName;
@@ -82,8 +86,9 @@ pub(crate) async fn replace(
     body: &mut RequestBody,
 ) -> HttpResult {
     let replacement = message(view, headers, body).await?;
-    let (rows, _memory) = checked_rows(view, table, replacement)?;
-    let [dry_run, from] = parameters(query, ["dry-run", "from"]);
+    let (mut rows, _memory) = checked_rows(view, table, replacement)?;
+    let [dry_run, from, source] = parameters(query, ["dry-run", "from", "source"]);
+    omit_erased(view, &text("source", source.unwrap_or_default())?, &mut rows).await?;
     if flag("dry-run", dry_run)? {
         let pairs = RowPairs::replaced(view, table, rows.keys, rows.rows, None).await?;
         return preview(view, &goal(table, query)?, pairs, None).await;
@@ -135,6 +140,22 @@ fn checked_rows(
         }
     }
     Ok((BackupRows { keys, rows, chunk }, memory))
+}
+
+/// Removes the rows that this cell has erased since their backup, whose target may not know that.
+async fn omit_erased(view: &View<'_>, source: &str, part: &mut BackupRows) -> HttpResult<()> {
+    let [name, table, at] = Vec::from_iter(source.split(','))[..] else { return Err(not_from_skein()) };
+    let (table, at) = (table.parse::<TableId>().map_err(|_| not_from_skein())?, time("source", at)?);
+    let (cell, catalog) = (CellSource::new(view.cell()?), view.catalog());
+    if cell.name()? == name || catalog.restores().any(|restore| restore.from == name && at <= restore.at) {
+        let mut erasures = cell.erasures_since(at, view.deadline()).await?;
+        erasures.retain(|erasure| !erasure.is_purge);
+        let erased: ErasedRanges =
+            erasures.into_iter().flat_map(|it| ranges_of(it, &catalog.schema)).collect();
+        part.rows.retain(|row| erased.until(table, &row.key) == TxClock::ZERO);
+        part.chunk.take_if(|chunk| erased.until(table, &chunk.key) != TxClock::ZERO);
+    }
+    Ok(())
 }
 
 /// Counts the differences. After `until`, it returns the key at which to continue.

@@ -3,13 +3,14 @@
 
 use super::runs::{Checkpoint, Runs};
 use super::{Job, odd_answer};
+use crate::catalog_history::keys_read_after;
 use crate::history::{complete_since, retained_tables};
 use crate::manifest::History;
 use crate::source::{Cut, Horizon, Page, Request, Response, SourceError};
 use crate::target::patiently;
 use crate::{BackupError, BackupId, Coverage, Kind, Manifest, TableBackup};
 use skein_model::planted::{self, Bug};
-use skein_model::system_tables::{CATALOG_KEYS, OUTCOMES};
+use skein_model::system_tables::{APP_CHANGED_VALUES, APP_EVENTS, CATALOG_HISTORY, CATALOG_KEYS, OUTCOMES};
 use skein_model::{Pick, Retain, Schema, TableId, TxClock, Window};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -55,6 +56,7 @@ impl Job<'_> {
             }
             None => runs.first_copy(CATALOG_KEYS),
         };
+        let late_events = runs.add_late_events(cut).await?;
         let Tables { saved: mut tables, gaps, snapshots, has_lost_table } =
             runs.add_tables(cut, &schema, parent).await?;
         let is_full =
@@ -73,6 +75,17 @@ impl Job<'_> {
         // before they could be backed up.
         let continues = parent.is_some_and(|parent| parent.table(OUTCOMES).is_some());
         tables.push(runs.add(OUTCOMES, if continues { Window { since, ..latest } } else { latest }).await?);
+        if cut.has_format_4() {
+            let since = if parent.is_some() { since } else { keys_read_after(until) };
+            let saved =
+                match runs.add(CATALOG_HISTORY, Window { pick: Pick::Incremental, since, until }).await {
+                    Err(BackupError::Source(SourceError::Gone)) => {
+                        runs.add(CATALOG_HISTORY, Window { since, ..latest }).await
+                    }
+                    saved => saved,
+                };
+            tables.extend(Some(saved?).filter(|saved| !saved.segments.is_empty()));
+        }
         tables.sort_by_key(|table| table.id);
 
         let mut history = Vec::new();
@@ -98,6 +111,8 @@ impl Job<'_> {
             remembered: false,
             history,
             gaps,
+            late_events,
+            restores: self.restores(cut).await?,
         };
         // History can take long to copy, so it is left out of archive parts.
         if kind != Kind::Archive && cut.has_format_4() {
@@ -132,6 +147,25 @@ impl Job<'_> {
 }
 
 impl Runs<'_> {
+    /// See [`Manifest::late_events`].
+    async fn add_late_events(&mut self, cut: &Cut) -> Result<Vec<TableBackup>, BackupError> {
+        let mut copies = Vec::new();
+        if !cut.has_format_4() || !cut.tables.contains(&APP_EVENTS) {
+            return Ok(copies);
+        }
+        let Response::EventsUntil(until) = self.job.ask(Request::AwaitEvents(cut.time)).await? else {
+            return Err(odd_answer());
+        };
+        if let Some(until) = until.filter(|until| cut.time < *until) {
+            for table in [APP_EVENTS, APP_CHANGED_VALUES] {
+                let saved =
+                    self.add(table, Window { pick: Pick::Incremental, since: cut.time, until }).await?;
+                copies.extend((!saved.segments.is_empty()).then_some(saved));
+            }
+        }
+        Ok(copies)
+    }
+
     /// Copies the changes to each table since `parent`, or else its newest versions.
     async fn add_tables(
         &mut self,
@@ -183,6 +217,15 @@ impl Runs<'_> {
                     saved =
                         self.add_changes(table, Window { pick: Pick::Through, since: oldest, until }).await;
                 }
+            }
+            if saved == gone
+                && pick == Some(Pick::Incremental)
+                && self.state.kind == Kind::Increment
+                && !tables.gaps.contains_key(&table)
+                && let Some(merged) =
+                    self.add_archived(table, Window { pick: Pick::Between, since, until }).await?
+            {
+                saved = Ok(merged);
             }
             if saved == gone {
                 // The required history is no longer retained, so an incremental copy could miss

@@ -4,7 +4,7 @@ use super::{Job, odd_answer};
 use crate::manifest::{Attempts, Segment};
 use crate::source::{Cut, Page, Request, Response};
 use crate::target::patiently;
-use crate::{BackupError, BackupId, Kind, Repository, TableBackup};
+use crate::{BackupError, BackupId, Kind, Repository, TableBackup, TableReader};
 use bytes::Bytes;
 use futures_util::future::join;
 use serde::{Deserialize, Serialize};
@@ -108,6 +108,27 @@ impl<'a> Runs<'a> {
             let (page, closed) = join(job.ask(request), self.close_from(RUN_BYTES)).await;
             let Response::Rows(page) = closed.and(page)? else { return Err(odd_answer()) };
             self.append(at, page);
+        }
+        Ok(self.state.tables[at].saved.clone())
+    }
+
+    /// Like [`Runs::add`], but takes the versions from other backups.
+    pub(super) async fn add_merged(
+        &mut self,
+        table: TableId,
+        window: Window,
+        mut reader: TableReader,
+    ) -> Result<TableBackup, BackupError> {
+        let at = self.begin_table(table, window);
+        while let Some((key, time)) = self.state.tables[at].next.clone() {
+            let versions = reader.next_versions().await?;
+            let is_last = versions.is_none();
+            let rows = versions.into_iter().flatten().map(|(row, _)| row);
+            let rows = Vec::from_iter(rows.filter(|row| key < row.key || key == row.key && row.time <= time));
+            let next =
+                rows.last().map_or((key, time), |last| (Bytes::copy_from_slice(&last.key), last.time.prev()));
+            self.append(at, Page { next: (!is_last).then_some(next), ..Page::of(&rows)? });
+            self.close_from(RUN_BYTES).await?;
         }
         Ok(self.state.tables[at].saved.clone())
     }

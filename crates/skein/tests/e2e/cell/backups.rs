@@ -269,10 +269,8 @@ fn the_moment_before_a_drop_or_a_renaming_has_the_tables_of_that_moment() {
     let (before, after) = (restored(&ground, &target, at, &[]), restored(&ground, &target, end, &[]));
     assert_eq!(["/table/0x2?key=a", "/p/a", "/q/a"].map(|row| before.get(row).json()), [2, 3, 4]);
     assert_eq!((after.get("/p/a").json(), rows(&after, None)), (json!(4), json!([])));
-    assert!(
-        ends(1, &["restore", &target, "--table", "p", "--as", "z", "--at", &at.to_string()])
-            .contains("by its ID")
-    );
+    cell.command(&["restore", &target, "--table", "p", "--as", "z", "--at", &at.to_string()]);
+    assert_eq!(cell.get("/z/a").json(), 3);
 }
 
 #[test]

@@ -1,5 +1,10 @@
 //! Tests of restoring state other than rows, and of backup and restore rehearsals.
 
+mod catalog;
+mod erasures;
+mod ranges;
+mod rewinds;
+
 use crate::cell::backups::{back_up, ends, files, path, restored, rows, solo};
 use crate::support::clock::Clock;
 use crate::support::peers::{Ground, Peer, replicate};

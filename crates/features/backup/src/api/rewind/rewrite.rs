@@ -137,6 +137,11 @@ impl Progress {
         self.moment.now
     }
 
+    /// Whether it is too late to commit.
+    pub(crate) fn is_overdue(&self, cell: &Cell) -> bool {
+        after(self.began(), LASTS_MAX) < cell.now()
+    }
+
     fn pause(&self, until: TxClock) -> RowOp {
         self.goal.op(RangeAction::Pause { staging: self.staging, until })
     }
@@ -335,7 +340,7 @@ impl<'a> Rewrite<'a> {
     async fn advance(&mut self, rows: Option<BackupRows>, until: Instant) -> HttpResult<()> {
         if self.view.is_stopping() {
             return Err(Problem::new(Kind::ShuttingDown, "The server is stopping."));
-        } else if after(self.progress.began(), LASTS_MAX) < self.cell.now() {
+        } else if self.progress.is_overdue(&self.cell) {
             let detail = "The operation has not finished within 12 hours. Use smaller key ranges.";
             return Err(Problem::new(Kind::TooLarge, detail));
         }
@@ -519,6 +524,8 @@ impl<'a> Rewrite<'a> {
             let _ = cell.write_ops(vec![claims.row_op()], step_deadline()).await;
         }
         progress.pin(cell, Duration::ZERO).await;
+        // If this fails, the next request repeats the commit.
+        let _ = self.save(Phase::Applying).await;
         self.progress.phase = Phase::Applying;
         Ok(())
     }

@@ -1,0 +1,64 @@
+//! Builds an incremental copy of a table by merging archive parts, so that the cell need not keep
+//! history that the archive already has.
+
+use super::runs::Runs;
+use crate::reader::{TableBackupReader, TableReader};
+use crate::target::{AT_ONCE, patiently};
+use crate::{BackupError, BackupId, Kind, TableBackup};
+use skein_model::{KeyRange, TableId, Window};
+use std::collections::BTreeMap;
+
+/// The merge holds a block of each part, of about this size, and at most so many bytes in all.
+const BLOCK_BYTES: u64 = 128 << 10;
+const MERGED_BYTES_MAX: u64 = 32 << 20;
+
+impl Runs<'_> {
+    /// Copies a table's changes in a window from the archive. `None` if the archive lacks some of
+    /// them, or if they are too many to merge.
+    pub(super) async fn add_archived(
+        &mut self,
+        table: TableId,
+        window: Window,
+    ) -> Result<Option<TableBackup>, BackupError> {
+        let merged = async {
+            let Some(layers) = self.archived_copies(table, window).await? else { return Ok(None) };
+            self.add_merged(table, window, TableReader::new(layers, window.until, KeyRange::ALL))
+                .await
+                .map(Some)
+        };
+        match merged.await {
+            Err(BackupError::Damaged { .. }) => Ok(None),
+            merged => merged,
+        }
+    }
+
+    async fn archived_copies(
+        &self,
+        table: TableId,
+        window: Window,
+    ) -> Result<Option<Vec<TableBackupReader>>, BackupError> {
+        let listed = patiently(self.job.patience, || self.repository.ending_after(window.since)).await?;
+        let ends: BTreeMap<_, _> =
+            listed.into_iter().filter(|id| id.kind == Kind::Archive).map(|id| (id.until, id)).collect();
+        let last = ends.range(window.until..).next().map(|(_, id)| *id);
+        let parts: Vec<BackupId> = std::iter::successors(last, |id| ends.get(&id.since).copied()).collect();
+        if parts.last().is_none_or(|first| window.since < first.since) {
+            return Ok(None);
+        }
+        let (mut layers, mut bytes) = (Vec::new(), 0);
+        for ids in parts.chunks(AT_ONCE) {
+            for part in self.repository.manifests(ids.to_vec()).await {
+                let part = part?;
+                let is_complete =
+                    |it: &&TableBackup| !it.whole && it.dropped.is_none() && !part.gaps.contains_key(&table);
+                let Some(saved) = part.table(table).filter(is_complete) else { return Ok(None) };
+                bytes += saved.digest.bytes.min(BLOCK_BYTES);
+                if MERGED_BYTES_MAX < bytes {
+                    return Ok(None);
+                }
+                layers.push(TableBackupReader::new(&self.repository, &part, saved, &[]));
+            }
+        }
+        Ok(Some(layers))
+    }
+}

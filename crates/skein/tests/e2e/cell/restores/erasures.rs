@@ -1,0 +1,125 @@
+//! Tests of erasures in backups.
+
+use super::ranges::copying_app;
+use super::rewinds::{contents, fill};
+use crate::cell::backup_watch::await_archive;
+use crate::cell::backups::{back_up, ends, files, path, restored, solo};
+use crate::support::peers::{Ground, Peer};
+use crate::support::shared::written;
+use crate::support::within;
+use serde_json::json;
+use std::path::Path;
+
+/// Text that compression leaves as it is.
+const SECRET: &str = "QX7K2M9W4ZHq83nVt5Lp0R";
+
+fn erase(peer: &Peer, flags: &[&str]) -> String {
+    peer.command(&[&["erase", "t", "--prefix", "acme/", "--yes"], flags].concat())
+}
+
+fn has_secret(dir: &str) -> bool {
+    let contains = |bytes: Vec<u8>| String::from_utf8_lossy(&bytes).contains(SECRET);
+    files(Path::new(dir)).iter().any(|file| std::fs::read(file).is_ok_and(contains))
+}
+
+#[test]
+fn no_restore_returns_erased_rows_or_their_events_and_other_rows_keep_their_history() {
+    let ground = Ground::new();
+    let (old, target) = (solo(&path(&ground, "old"), &[]), path(&ground, "backups"));
+    old.command(&["table", "create", "t", "--retain", "forever", "--index", "name"]);
+    old.command(&["table", "create", "seen"]);
+    old.command(&["app", "deploy", &copying_app(&ground)]);
+    old.command(&["app", "pause", "shop"]);
+    let both = |pad: usize| {
+        let row = |(key, name): (&str, &str)| (key.into(), json!({"name": name, "pad": "x".repeat(pad)}));
+        fill(&old, [("acme/1", SECRET), ("other/1", "bob")].map(row))
+    };
+    let first = both(0);
+    back_up(&old, &[&target]);
+    // Values of this size are copied beside their events.
+    let at = both(20_000);
+    back_up(&old, &[&target]);
+    let control = path(&ground, "control");
+    ends(0, &["restore", &target, &control]);
+    assert!(has_secret(&control));
+
+    erase(&old, &[]);
+    // The cell omits the rows even before the target has recorded the erasure.
+    old.command(&["restore", &target, "--table", "t", "--as", "copy"]);
+    assert_eq!(contents(&old, "/copy?keys"), json!({"other/1": null}));
+    let again = written(&old.put("/t/acme%2F1", "2"));
+    back_up(&old, &[&target, "--full"]);
+    assert!(ends(0, &["backup", "verify", &target, "--read"]).contains("0 damaged"));
+    assert!(ends(0, &["backup", "list", &target]).contains("erased from t at"));
+
+    let new = restored(&ground, &target, at, &["--history"]);
+    assert_eq!(contents(&new, "/t?keys"), json!({"other/1": null}));
+    assert_eq!(contents(&new, &format!("/t?at={first}")), json!({"other/1": {"name": "bob", "pad": ""}}));
+    new.command(&["app", "resume", "shop"]);
+    within(|| (contents(&new, "/seen") == json!({"other/1": 1})).then_some(()));
+    assert!(!has_secret(&path(&ground, &at.to_string())));
+    new.command(&["restore", &target, "--table", "t", "--as", "later", "--at", &again.to_string()]);
+    assert_eq!(new.get("/later/acme%2F1").json(), 2);
+}
+
+#[test]
+fn the_chunks_of_an_erased_large_value_are_not_restored() {
+    let ground = Ground::new();
+    let (old, target) = (solo(&path(&ground, "old"), &[]), path(&ground, "backups"));
+    old.command(&["table", "create", "t"]);
+    for (row, text) in [("/t/acme%2F1", SECRET), ("/t/other%2F1", "public")] {
+        let headers = [
+            ("Content-Type", "a/b"),
+            ("Upload-Complete", "?0"),
+            ("Transaction-ID", &format!("{:x}", text.len())),
+        ];
+        assert!(old.ask("PUT", row, &headers, &text.repeat(1 + (1 << 20) / text.len())).status < 300);
+    }
+    let at = back_up(&old, &[&target]).1.to_string();
+    let restore = |name| {
+        ends(0, &["restore", &target, &path(&ground, name), "--at", &at]);
+        has_secret(&path(&ground, name))
+    };
+    assert!(restore("control"));
+    erase(&old, &[]);
+    back_up(&old, &[&target]);
+    assert!(!restore("new"));
+}
+
+#[test]
+fn an_erasure_waits_for_the_target_and_covers_the_backups_of_the_replaced_cell() {
+    let ground = Ground::new();
+    let (old, target) = (solo(&path(&ground, "old"), &[]), path(&ground, "backups"));
+    old.command(&["table", "create", "t", "--id", "2"]);
+    fill(&old, ["acme/1", "other/1"].map(|key| (key.into(), json!(1))));
+    back_up(&old, &[&target]);
+    let original = std::fs::read_dir(&target).unwrap().next().unwrap().unwrap().file_name();
+    let new = solo(&path(&ground, "new"), &["--restore-from", &target, "--backup-to", &target]);
+    await_archive(&new);
+    let output = erase(&new, &["--wait"]);
+    assert!(output.contains("the backups that contain them expire by"), "{output}");
+    old.command(&[
+        "restore",
+        &target,
+        "--from-cell",
+        original.to_str().unwrap(),
+        "--table",
+        "t",
+        "--as",
+        "copy",
+    ]);
+    assert_eq!(contents(&old, "/copy"), json!({"other/1": 1}));
+}
+
+#[test]
+fn a_purged_table_can_be_restored_to_an_earlier_timestamp() {
+    let ground = Ground::new();
+    let (cell, target) = (solo(&path(&ground, "cell"), &[]), path(&ground, "backups"));
+    cell.command(&["table", "create", "t"]);
+    cell.put("/t/a", "1");
+    let at = back_up(&cell, &[&target]).1.to_string();
+    cell.command(&["table", "drop", "t", "--now", "--yes"]);
+    back_up(&cell, &[&target]);
+    cell.command(&["restore", &target, "--table", "t", "--as", "t", "--at", &at]);
+    assert_eq!(contents(&cell, "/t"), json!({"a": 1}));
+}

@@ -185,7 +185,7 @@ macro_rules! pages {
 }
 
 pages!(tutorial in "tutorials": tour app notebook grow regions kubernetes);
-pages!(recipe in "recipes": session_store lock job_queue change_feed from_postgresql from_redis);
+pages!(recipe in "recipes": session_store lock booking multi_tenant job_queue change_feed from_postgresql from_redis);
 
 /// The procedures in the guides for operators.
 mod runbook {

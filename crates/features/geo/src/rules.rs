@@ -6,6 +6,7 @@ mod bounded;
 pub(crate) mod compare;
 pub(crate) mod copies;
 pub(crate) mod coverage;
+pub(crate) mod erasures;
 pub(crate) mod findings;
 pub(crate) mod full_sync;
 pub(crate) mod intervals;

@@ -3,6 +3,7 @@
 
 mod checking;
 mod copies;
+mod erasures;
 mod full_sync;
 mod history_gaps;
 mod inside;
@@ -27,8 +28,9 @@ mod writers;
 
 pub use copies::CopiesPlan;
 
-use crate::rules::messages::{LinkReply, LinkResponse, Links, Question};
+use crate::rules::messages::{LinkReply, LinkResponse, Links, Question, SourceState};
 use bytes::Bytes;
+use erasures::ErasureCache;
 use futures_util::future::BoxFuture;
 use history_gaps::GapCache;
 use receipts::ReceiptBooks;
@@ -109,6 +111,7 @@ pub struct Geo {
 /// What a peer remembers in order to save requests.
 #[derive(Default)]
 struct Caches {
+    erasures: ErasureCache,
     gaps: GapCache,
     layouts: OtherLayouts,
     releases: PreviousReleases,
@@ -129,6 +132,7 @@ impl Geo {
         let (receipts, history) =
             (Arc::<ReceiptBooks>::default(), Arc::new(ProcessHistory::new(cell.wall())));
         let geo = Geo { values: Values::new(cell), links, receipts, history, caches: Arc::default() };
+        geo.add_erasers();
         geo.start_job(runner::Replicate::new(&geo));
         geo
     }
@@ -291,14 +295,16 @@ impl Geo {
         Ok(self.scan(ScanRequest::keys(GEO_PROGRESS, Bytes::new(), None), step_deadline()).await?.until())
     }
 
-    /// Like [`Geo::commit`], but for versions replicated from another cell. Fetches their chunks
-    /// first.
+    /// Like [`Geo::commit`], but for versions from a response of the cell `source` with this `state`.
+    /// Fetches their chunks first.
     async fn commit_copies(
         &self,
         group: &GeoGroup,
-        source: &str,
+        (source, state): (&str, &SourceState),
         mut ops: Vec<RowOp>,
     ) -> Result<TxClock, GeoError> {
+        let has_copies = ops.iter().any(|op| op.origin.is_some());
+        ops.extend(self.no_erasure_since(state).filter(|_| has_copies));
         let fetch = |row: LargeRow, upload, number| -> BoxFuture<'_, _> {
             Box::pin(async move { self.fetch_chunk(group, source, &row, upload, number).await })
         };
@@ -311,7 +317,7 @@ impl Geo {
     async fn commit_separate_copies(
         &self,
         group: &GeoGroup,
-        source: &str,
+        source: (&str, &SourceState),
         ops: Vec<RowOp>,
         skipped: Option<TableId>,
     ) -> Result<(), GeoError> {

@@ -11,6 +11,7 @@
 use super::compare::{CheckQuestion, CheckResponse};
 use super::copies::Receipt;
 use super::coverage::{Coverage, SeenHistory, SiteGaps};
+use super::erasures::ErasureList;
 use crate::rules::bounded::at_most;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
@@ -127,6 +128,10 @@ pub(crate) enum Question {
     ChangesAndRecords(ChangesWanted),
     /// Requests a range's idempotency records, starting at a given key. Requires cell version 0.10.
     Records { range: usize, from: Bytes },
+    /// Requests the list of the cell's erasures. Requires cell version 0.10.
+    Erasures,
+    /// Asks whether the cell has completed the erasure with this ID. Requires cell version 0.10.
+    ErasureStatus(u128),
 }
 
 /// See [`Question::Changes`].
@@ -217,6 +222,12 @@ pub(crate) struct SourceState {
     /// The cell's unique indexes that are ready. `None` in the previous protocol version.
     #[serde(skip)]
     pub(crate) unique_indexes: Option<UniqueIndexes>,
+    /// The [digest](ErasureList::digest) of the cell's erasures.
+    #[serde(skip)]
+    pub(crate) erasures: u64,
+    /// The receiver's last erasure when it compared the two cells' erasures. It is never sent.
+    #[serde(skip)]
+    pub(crate) compared_with: Option<TxClock>,
 }
 
 /// Unique indexes, as pairs of a table and a JSON Pointer.
@@ -268,6 +279,11 @@ pub(crate) enum LinkResponse {
     Routes(CellRoutes),
     /// The response to [`Question::Chunk`].
     Chunk(Bytes),
+    /// The response to [`Question::Erasures`].
+    Erasures(ErasureList),
+    /// The response to [`Question::ErasureStatus`]: `None` until the erasure is complete, and then
+    /// the descriptions of the copies that remain.
+    ErasureStatus(Option<Vec<String>>),
 }
 
 /// Writes from one site, in timestamp order.
@@ -361,6 +377,7 @@ type ExtendedReply = Result<(LinkReply, ReplyExtension), String>;
 #[derive(Default, Serialize, Deserialize)]
 struct ReplyExtension {
     unique_indexes: UniqueIndexes,
+    erasures: u64,
     skipped: BTreeSet<TableId>,
     remainder: Option<Remainder>,
 }
@@ -369,6 +386,7 @@ impl ReplyExtension {
     /// Moves the fields into a reply, or out of it.
     fn swap(&mut self, reply: &mut LinkReply) {
         swap(&mut self.unique_indexes, reply.state.unique_indexes.get_or_insert_default());
+        swap(&mut self.erasures, &mut reply.state.erasures);
         if let LinkResponse::Changes(changes) = &mut reply.answer {
             swap(&mut self.skipped, &mut changes.skipped);
             swap(&mut self.remainder, &mut changes.remainder);

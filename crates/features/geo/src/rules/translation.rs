@@ -50,7 +50,11 @@ impl Translation {
     /// Translates a request.
     pub(crate) fn question(&self, question: &mut Question) {
         match question {
-            Question::State | Question::Receipts(_) | Question::Routes => {}
+            Question::State
+            | Question::Receipts(_)
+            | Question::Routes
+            | Question::Erasures
+            | Question::ErasureStatus(_) => {}
             Question::Changes(wanted) | Question::ChangesAndRecords(wanted) => self.changes_wanted(wanted),
             Question::Rows { range, .. } | Question::Records { range, .. } => self.position(range),
             Question::Keys { rows, .. } => rows.iter_mut().for_each(|(table, _)| self.table(table)),
@@ -82,7 +86,11 @@ impl Translation {
             LinkResponse::Keys(rows) => rows.iter_mut().flatten().for_each(|row| self.row(row)),
             LinkResponse::Receipts(receipts) => self.reorder(receipts),
             LinkResponse::Check(response) => self.check_response(response),
+            LinkResponse::Erasures(list) => {
+                list.shared.iter_mut().flat_map(|it| &mut it.ranges).for_each(|(table, _)| self.table(table))
+            }
             LinkResponse::State
+            | LinkResponse::ErasureStatus(_)
             | LinkResponse::OtherLayout(_)
             | LinkResponse::Gone
             | LinkResponse::Routes(_)

@@ -11,7 +11,7 @@ use crate::rules::compare::{
 };
 use crate::rules::findings::{named_row, row_name};
 use crate::rules::intervals::BYTES_MAX;
-use crate::rules::messages::{Copied, LinkResponse, Question};
+use crate::rules::messages::{Copied, LinkResponse, Question, SourceState};
 use crate::rules::replicas::ForeignRows;
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, OptionFuture, join, try_join_all};
@@ -61,7 +61,7 @@ struct Comparison<'a> {
     with: &'a str,
     repairs: bool,
     own_cut: TxClock,
-    their_cut: TxClock,
+    their_state: SourceState,
     marks: BothMarks,
     /// The other cell's rows that a repair must not take.
     foreign: ForeignRows,
@@ -255,13 +255,17 @@ impl Geo {
             )));
         }
         let question = Question::Check(CheckQuestion::Obstacle(position));
-        let reply = self.ask_cell(&now.group, with, question, 0, Instant::now() + RESPONSE_WITHIN).await?;
+        let mut reply =
+            self.ask_cell(&now.group, with, question, 0, Instant::now() + RESPONSE_WITHIN).await?;
         step.progress.bytes += reply.bytes;
         let LinkResponse::Check(CheckResponse::Obstacle(theirs)) = reply.answer else {
             return Err(GeoError::wrong_response(with));
         };
         if let Some(why) = self.obstacle(&now, position).await?.or(theirs) {
             return Err(GeoError::Unfinished(why));
+        }
+        if !self.compare_erasures(&now.group, with, &mut reply.state).await?.is_empty() {
+            return Err(GeoError::Unfinished(format!("an erasure has not reached {with} yet")));
         }
         let marks =
             BothMarks { own: now.state.marks[position].clone(), theirs: reply.state.marks[position].clone() };
@@ -293,7 +297,7 @@ impl Geo {
             with,
             repairs,
             own_cut,
-            their_cut,
+            their_state: reply.state,
             marks,
             foreign,
             hashing,
@@ -510,7 +514,7 @@ impl Comparison<'_> {
         mut wanted: SpanWanted,
     ) -> Result<Vec<SuspectRow>, GeoError> {
         (wanted.at, wanted.rows_max, wanted.buckets) =
-            (self.their_cut, span.size().0 + SPAN_SLACK, span.buckets());
+            (self.their_state.cut, span.size().0 + SPAN_SLACK, span.buckets());
         wanted.keys.end = span.stop.clone().or(wanted.keys.end);
         let is_within = |keys: &KeyRange, it: &SpanExtent| {
             it.stop.iter().all(|key| keys.start < *key && keys.contains(key))
@@ -588,7 +592,7 @@ impl Comparison<'_> {
         if rows.is_empty() {
             return Ok(BTreeMap::new());
         }
-        match self.ask(Question::Keys { at: Some(self.their_cut), rows: rows.clone() }).await? {
+        match self.ask(Question::Keys { at: Some(self.their_state.cut), rows: rows.clone() }).await? {
             LinkResponse::Keys(found)
                 if (1..=rows.len()).contains(&found.len())
                     && found
@@ -708,7 +712,9 @@ impl Comparison<'_> {
             if BYTES_MAX <= bytes || at + 1 == count {
                 let rows = ops.len();
                 let (ops, skipped) = (std::mem::take(&mut ops), Some(self.share().table));
-                self.cell.commit_separate_copies(&self.group, self.with, ops, skipped).await?;
+                self.cell
+                    .commit_separate_copies(&self.group, (self.with, &self.their_state), ops, skipped)
+                    .await?;
                 self.cell.throttle(std::mem::take(&mut bytes), rows).await;
             }
         }

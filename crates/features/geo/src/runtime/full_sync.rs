@@ -786,7 +786,13 @@ impl FullSync<'_> {
             cell.check_uniqueness(self.group, self.range, source, self.state)?;
             self.stop_reads().await?;
             let skipped = self.has_skipped.then_some(self.range.share.table);
-            cell.commit_separate_copies(self.group, source, std::mem::take(&mut self.ops), skipped).await?;
+            cell.commit_separate_copies(
+                self.group,
+                (source, self.state),
+                std::mem::take(&mut self.ops),
+                skipped,
+            )
+            .await?;
             self.link.pace(self.group, rows, bytes, true).await;
         }
         Ok(())

@@ -28,6 +28,8 @@ struct StagingSubject {
     /// The cell to which the cursor belongs.
     source: SiteId,
     fence: u64,
+    /// Identifies the erasures of the two cells. A new one may include staged rows.
+    erasures: (Option<TxClock>, u64),
     /// Whether each range takes part.
     ranges: Vec<bool>,
 }
@@ -84,7 +86,8 @@ impl GeoLink<'_> {
         if !ranges.contains(&true) {
             return Err(GeoError::wrong_response(self.source));
         }
-        let subject = StagingSubject { origin, source: state.site, fence: group.fence, ranges };
+        let erasures = (state.compared_with, state.erasures);
+        let subject = StagingSubject { origin, source: state.site, fence: group.fence, erasures, ranges };
         staged.take_if(|it| it.subject != subject || RESUMED_WITHIN < it.began.elapsed());
         let transaction = staged.get_or_insert_with(|| LargeTransaction {
             subject,

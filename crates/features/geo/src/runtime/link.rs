@@ -7,7 +7,7 @@ use super::{Geo, GeoError, history_gaps};
 use crate::rules::coverage::{Gaps, SeenHistory};
 use crate::rules::intervals::{IntervalLength, ReplayBudget};
 use crate::rules::messages::{
-    ChangesWanted, Copied, LinkResponse, Paging, Question, Remainder, SiteChanges, SourceState,
+    ChangesWanted, Copied, LinkReply, LinkResponse, Paging, Question, Remainder, SiteChanges, SourceState,
 };
 use futures_util::future::{OptionFuture, join};
 use metrics::counter;
@@ -218,7 +218,13 @@ impl GeoLink<'_> {
                 (it.state, it.heard) = (Some(reply.state.clone()), Instant::now());
             }
         });
-        reply.map(|reply| (reply.state, reply.answer))
+        let LinkReply { mut state, answer, .. } = reply?;
+        let lacking = self.cell.compare_erasures(group, self.source, &mut state).await?;
+        if lacking.iter().any(|erasure| erasure.concerns(&answer)) {
+            let why = "the remote cell still has rows that an erasure has removed here; see its link from this cell";
+            return Err(GeoError::link(self.source, why));
+        }
+        Ok((state, answer))
     }
 
     /// For each range, the timestamp after which this cell needs a site's writes.
@@ -331,6 +337,8 @@ impl GeoLink<'_> {
             let last_write = times.fold(progress.seen().last_write, TxClock::max);
             let limits = changes.limits.clone();
             let longest = changes.intervals.iter().map(|it| it.rows.len()).max().unwrap_or(0);
+            let is_divisible =
+                changes.intervals.iter().any(|it| it.rows.windows(2).any(|it| it[0].origin != it[1].origin));
             let is_current = self.cell.group(&group.name).is_ok_and(|it| *it == *group);
             // Prefetch the next response while this one is being applied.
             let next = continues_turn(&changes, began.elapsed(), only_pulls && is_current)
@@ -361,7 +369,8 @@ impl GeoLink<'_> {
                 }
                 (Err(error), _)
                     if error.is_too_large()
-                        && (next_length.shrink(longest) || can_stage && memory.too_large.insert(site)) =>
+                        && (is_divisible && next_length.shrink(longest)
+                            || can_stage && memory.too_large.insert(site)) =>
                 {
                     memory.is_busy = true;
                     return Ok((state, too_old));
@@ -431,7 +440,7 @@ impl GeoLink<'_> {
             ops.extend(
                 written.intersection(&changes.skipped).map(|table| history_gaps::record(group, *table)),
             );
-            reached.time = Some(self.commit_interval(group, ops).await?);
+            reached.time = Some(self.commit_interval(group, state, ops).await?);
             *progress = reached;
             self.run.changed.notify_one();
             self.pace(group, rows, bytes, changes.more).await;
@@ -459,7 +468,12 @@ impl GeoLink<'_> {
         Ok(progress.seen().learn(if is_plausible { reported } else { SeenHistory::default() }, &gaps))
     }
 
-    async fn commit_interval(&self, group: &GeoGroup, mut ops: Vec<RowOp>) -> Result<TxClock, GeoError> {
+    async fn commit_interval(
+        &self,
+        group: &GeoGroup,
+        state: &SourceState,
+        mut ops: Vec<RowOp>,
+    ) -> Result<TxClock, GeoError> {
         drop(self.run.priority.lock().await);
         if planted::is(Bug::TornInterval) && 2 < ops.len() {
             self.cell.commit(ops.split_off(ops.len().div_ceil(2))).await?;
@@ -468,7 +482,7 @@ impl GeoLink<'_> {
             let time = self.cell.commit(ops).await?;
             return self.cell.commit(rows).await.map(|_| time);
         }
-        self.cell.commit_copies(group, self.source, ops).await
+        self.cell.commit_copies(group, (self.source, state), ops).await
     }
 
     /// Builds an operation that writes a replicated version unless the row has a later one. See

@@ -112,7 +112,7 @@ impl GeoLink<'_> {
                 ops.push(RowOp { expect: vec![Expect::Absent], ..op });
             }
             if !ops.is_empty() {
-                self.cell.commit_separate_copies(group, self.source, ops, None).await?;
+                self.cell.commit_separate_copies(group, (self.source, state), ops, None).await?;
                 self.pace(group, count, bytes, true).await;
             }
         }

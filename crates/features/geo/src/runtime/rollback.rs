@@ -124,7 +124,11 @@ impl Geo {
         if cut < time {
             return Ok(false);
         }
-        Ok(!self.own_writes(time.prev(), time, cut).await?.next(1, 1).await?.is_empty())
+        if !self.own_writes(time.prev(), time, cut).await?.next(1, 1).await?.is_empty() {
+            return Ok(true);
+        }
+        // An erased write leaves the index. As with an old write, a gap would reveal its loss.
+        Ok(self.erasures_since(time, step_deadline()).await?.iter().any(|it| !it.ranges.is_empty()))
     }
 
     /// Scans the index for this cell's writes after `since` and up to `until`.

@@ -8,8 +8,8 @@ use crate::rules::compare::{CheckQuestion, CheckResponse};
 use crate::rules::coverage::SeenHistory;
 use crate::rules::intervals::{EXAMINED_MAX, IntervalBuilder, ROWS_MAX, TransactionSize};
 use crate::rules::messages::{
-    ChangesWanted, Copied, Interval, LinkReply, LinkRequest, LinkResponse, PAGE_BYTES, Paging,
-    QUESTION_BYTES_MAX, Question, Remainder, SiteChanges, SourceState, pack_reply, unpack_request,
+    ChangesWanted, Copied, Interval, LinkReply, LinkRequest, LinkResponse, PAGE_BYTES, PREVIOUS_VERSION,
+    Paging, QUESTION_BYTES_MAX, Question, Remainder, SiteChanges, SourceState, pack_reply, unpack_request,
     version_of,
 };
 use crate::rules::replicas::is_joining;
@@ -65,11 +65,11 @@ impl Geo {
     /// changes.
     pub fn answer_link<'a>(&'a self, group: &'a str, request: Bytes) -> BoxFuture<'a, Bytes> {
         Box::pin(async move {
+            let version = version_of(&request);
             let reply = match unpack_request(&request, QUESTION_BYTES_MAX) {
-                Ok(request) => self.reply(group, request).await.map_err(|error| error.to_string()),
+                Ok(request) => self.reply(group, request, version).await.map_err(|error| error.to_string()),
                 Err(why) => Err(why),
             };
-            let version = version_of(&request);
             let packed = blocking(move || pack_reply(version, reply)).await;
             packed.unwrap_or_else(|error| pack_reply(version, Err(error.to_string())))
         })
@@ -113,12 +113,14 @@ impl Geo {
                 is_cleaning: group.ranges.iter().any(|range| range.cleaning.is_some()),
                 lineage: digest(&group.lineage()),
                 unique_indexes: None,
+                erasures: 0,
+                compared_with: None,
             };
             return Ok(GeoCut { group, progress, state });
         }
     }
 
-    async fn reply(&self, name: &str, request: LinkRequest) -> Result<LinkReply, GeoError> {
+    async fn reply(&self, name: &str, request: LinkRequest, version: u8) -> Result<LinkReply, GeoError> {
         if request.to != self.cell() {
             let (found, wanted) = (self.cell(), request.to);
             return Err(GeoError::Refused(format!("{LEADS_ELSEWHERE} {found}, not to {wanted}")));
@@ -151,7 +153,17 @@ impl Geo {
                 self.audit(&now.group, &request.question, &answer);
                 // Read the indexes last, so that none was removed before the rows were written.
                 let unique_indexes = Some(self.ready_unique_indexes(&now.group).await?);
-                let state = SourceState { unique_indexes, ..now.state };
+                let erasures = self.own_erasures(&now.group, Some(now.state.cut)).await?;
+                let has_rows = matches!(
+                    answer,
+                    LinkResponse::Changes(_) | LinkResponse::Rows { .. } | LinkResponse::Keys(_)
+                );
+                if version == PREVIOUS_VERSION && has_rows && !erasures.list.shared.is_empty() {
+                    let why =
+                        "the remote cell has erased rows; upgrade this cell, so that it can erase them too";
+                    return Err(GeoError::Refused(why.to_owned()));
+                }
+                let state = SourceState { unique_indexes, erasures: erasures.digest, ..now.state };
                 return Ok(LinkReply { state, lineage, answer, bytes: 0 });
             }
             sleep(LOOK.start).await;
@@ -206,6 +218,10 @@ impl Geo {
                 self.changes(now, wanted).await.map(without_records).map(LinkResponse::Changes)
             }
             Question::ChangesAndRecords(wanted) => self.changes(now, wanted).await.map(LinkResponse::Changes),
+            Question::Erasures => Ok(LinkResponse::Erasures(
+                self.own_erasures(&now.group, Some(now.state.cut)).await?.list.clone(),
+            )),
+            Question::ErasureStatus(id) => Ok(self.status_of_copied_erasure(*id).await?),
             Question::Records { range, from } => self.page_of_records(now, *range, from).await,
             Question::Rows { range: position, at, from, have, recovers } => {
                 let range = now.group.ranges.get(*position).filter(|it| it.share.keys.contains(from));

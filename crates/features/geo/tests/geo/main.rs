@@ -4,6 +4,7 @@
 mod checks;
 mod conflicts;
 mod copies;
+mod erasures;
 mod ranges;
 mod replicas;
 mod restrictions;

@@ -1,13 +1,12 @@
 //! Range deletions and rewinds reach the other cells atomically, whatever their size.
 
-use crate::world::{self, CARTS, LOG_SEGMENT_BYTES, ORDERS, World, eventually, json, put, rows, soon};
+use crate::world::{self, CARTS, ORDERS, World, eventually, json, put, rows, soon};
 use bytes::Bytes;
 use skein_cell::{RequestError, ScanRequest, ScanWindow};
 use skein_geo::{CopiesWanted, Geo};
 use skein_model::ranges::{StagedWrite, StagingId};
 use skein_model::{Expect, KeyRange, Pick, RangeAction, RangeOp, RowOp, TableId, TxClock, WriteOp};
 use std::assert_matches;
-use std::collections::BTreeSet;
 
 fn range(table: TableId, prefix: &str, action: RangeAction) -> RowOp {
     RangeOp::new(table, KeyRange::of_prefix(prefix.as_bytes()), action).row_op()
@@ -17,16 +16,12 @@ fn update(table: TableId, key: impl Into<Bytes>, value: &str) -> RowOp {
     RowOp::new(table, key.into(), WriteOp::Update(json(value)))
 }
 
-/// The timestamps of a table's versions after `since`.
-async fn times_after(cell: &Geo, table: TableId, since: TxClock) -> Vec<TxClock> {
-    let window = ScanWindow { pick: Pick::Between, since, until: None };
-    let request = ScanRequest { window, ..ScanRequest::keys(table, Bytes::new(), None) };
-    cell.scan(request, soon()).await.unwrap().collect().await.unwrap().iter().map(|row| row.time).collect()
-}
-
-/// The time of the cell's newest version of the orders.
-async fn last_write(cell: &Geo) -> TxClock {
-    times_after(cell, ORDERS, TxClock::ZERO).await.into_iter().max().unwrap()
+/// The timestamps of the deletions of orders.
+pub async fn deletion_times(cell: &Geo) -> Vec<TxClock> {
+    let window = ScanWindow { pick: Pick::Between, since: TxClock::ZERO, until: None };
+    let request = ScanRequest { window, ..ScanRequest::keys(ORDERS, Bytes::new(), None) };
+    let versions = cell.scan(request, soon()).await.unwrap().collect().await.unwrap();
+    versions.iter().filter(|row| row.value.is_none()).map(|row| row.time).collect()
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -38,7 +33,6 @@ async fn a_range_deletion_is_sent_in_pages_and_applied_at_once_also_through_a_th
     world.join("7d").await;
     world.limit_intervals_to(8);
     world.cut(0, 2, true);
-    let before = [last_write(nyc).await, last_write(osl).await];
     // The other table has the same key, which must not be mistaken for an order.
     let ops =
         vec![range(ORDERS, "a/", RangeAction::Delete), update(ORDERS, "c", "2"), update(CARTS, "a/1", "3")];
@@ -47,32 +41,11 @@ async fn a_range_deletion_is_sent_in_pages_and_applied_at_once_also_through_a_th
     assert!(ams.await_copies(&plan, time, soon()).await.reached);
     assert_eq!(rows(nyc, ORDERS).await, [("b".into(), "1".into()), ("c".into(), "2".into())]);
     world.become_equal().await;
-    for (cell, before) in [nyc, osl].into_iter().zip(before) {
-        let times =
-            [times_after(cell, ORDERS, before).await, times_after(cell, CARTS, before).await].concat();
-        assert_eq!((times.len(), BTreeSet::from_iter(times).len()), (32, 1));
+    for cell in [nyc, osl] {
+        let order = cell.read_boxed(ORDERS, "c".into(), None, soon()).await.unwrap();
+        let cart = cell.read_boxed(CARTS, "a/1".into(), None, soon()).await.unwrap();
+        assert_eq!((deletion_times(cell).await, cart.time), (vec![order.time; 30], order.time));
     }
-    world.close().await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_range_deletion_whose_keys_exceed_a_log_entry_is_replicated() {
-    const KEY_BYTES: usize = 16_000;
-    let world = World::open(&[1, 1]).await;
-    let [ams, nyc] = [0, 1].map(|at| &world.cells[at]);
-    let count = LOG_SEGMENT_BYTES as usize / KEY_BYTES;
-    for numbers in Vec::from_iter(0..count).chunks(50) {
-        let ops = numbers.iter().map(|number| update(ORDERS, format!("{number:KEY_BYTES$}"), "1"));
-        world::write(ams, ops.collect()).await.unwrap();
-    }
-    world.join("7d").await;
-    let before = last_write(nyc).await;
-    let ops = vec![range(ORDERS, "", RangeAction::Delete)];
-    let plan = ams.plan_copies(&ops, CopiesWanted::All).unwrap();
-    let time = world::write(ams, ops).await.unwrap();
-    assert!(ams.await_copies(&plan, time, soon()).await.reached);
-    let times = times_after(nyc, ORDERS, before).await;
-    assert_eq!((times.len(), BTreeSet::from_iter(times).len()), (count, 1));
     world.close().await;
 }
 

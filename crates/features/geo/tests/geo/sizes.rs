@@ -1,10 +1,11 @@
 //! Writes whose index rows or keys approach the size of a log entry.
 
+use crate::ranges::deletion_times;
 use crate::world::{self, CARTS, LOG_SEGMENT_BYTES, ORDERS, World, eventually, json, rows, soon};
 use skein_cell::{Cell, RequestError};
 use skein_geo::Geo;
 use skein_model::system_tables::DIVERGENT_WRITES;
-use skein_model::{RowOp, TableId, WriteOp};
+use skein_model::{KeyRange, RangeAction, RangeOp, RowOp, TableId, WriteOp};
 use skein_values::Values;
 use std::assert_matches;
 
@@ -45,6 +46,21 @@ async fn a_backlog_whose_index_rows_exceed_a_log_entry_is_replicated() {
     world.cut(0, 1, false);
     world.become_equal().await;
     assert_eq!(rows(&world.cells[1], ORDERS).await.len(), written);
+    world.close().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_range_deletion_whose_index_rows_exceed_a_log_entry_is_replicated_atomically() {
+    let world = with_indexes(&[1, 1]).await;
+    let [ams, nyc] = [0, 1].map(|at| &world.cells[at]);
+    // Only the replica needs the index.
+    ams.admin().put_schema("table orders { id: 1; }; table carts { id: 2; };", None, soon()).await.unwrap();
+    let written = write_tagged_rows(ams).await;
+    world.join("7d").await;
+    world::write(ams, vec![RangeOp::new(ORDERS, KeyRange::ALL, RangeAction::Delete).row_op()]).await.unwrap();
+    world.become_equal().await;
+    let times = deletion_times(nyc).await;
+    assert_eq!(times, vec![times[0]; written]);
     world.close().await;
 }
 

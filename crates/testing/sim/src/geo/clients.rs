@@ -5,13 +5,14 @@ use super::stage::{CARTS, OFFERS, ORDERS, Stage, TABLES, TICK_MICROS};
 use crate::system::Trouble;
 use crate::whole::trouble;
 use bytes::Bytes;
+use skein_catalog::geo::restrictions::LOCAL_GUARD;
 use skein_cell::{Cell, RequestError, ScanRequest, ScanRow, ScanWindow, TxOutcome};
 use skein_check::history::CallId;
 use skein_check::{Asked, CallResult, Change, Demand, Row, When};
 use skein_geo::{Arrival, CopiesPlan, CopiesWanted, CopyState, Geo};
 use skein_model::{
-    ContentType, KeyRange, Origin, Pick, Refusal, RowOp, Slice, TableId, Transaction, Ttl, TxClock, TxId,
-    Value, WriteOp,
+    ContentType, Expect, KeyRange, Origin, Pick, RangeAction, RangeOp, Refusal, RowOp, Slice, TableId,
+    Transaction, Ttl, TxClock, TxId, Value, WriteOp,
 };
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -49,13 +50,20 @@ struct GroupClient {
     seen: Option<(Row, TxClock)>,
 }
 
+/// A range deletion that commits only if it deletes exactly the rows that a scan has returned.
+struct RangeDeletion {
+    op: RowOp,
+    rows: Vec<Row>,
+}
+
 /// Sends requests until the scenario stops the clients.
 pub async fn live(stage: Rc<Stage>, region: usize, cell: Geo) {
     let mut client = GroupClient { stage: stage.clone(), region, cell, seen: None };
     while stage.clients_run.get() {
         if stage.regions[region].site.get().is_some() {
-            match stage.draw(12) {
+            match stage.draw(13) {
                 0 => client.scan().await,
+                12 => Box::pin(client.delete_range()).await,
                 1 | 2 => client.read().await,
                 6 => client.follow().await,
                 // Back-to-back writes test whether replication preserves their order.
@@ -76,7 +84,7 @@ pub async fn rush(stage: Rc<Stage>, region: usize, cell: Geo) {
     while stage.clients_run.get() {
         if stage.rush.get() == Some(region) {
             let mut client = GroupClient { stage: stage.clone(), region, cell: cell.clone(), seen: None };
-            tokio::task::spawn_local(Box::pin(async move { client.write_one_of(&[ORDERS]).await }));
+            tokio::task::spawn_local(Box::pin(async move { client.write_one_of(&[ORDERS], None).await }));
         }
         sleep(Duration::from_millis(70)).await;
     }
@@ -166,10 +174,27 @@ impl GroupClient {
     }
 
     async fn write(&mut self) {
-        self.write_one_of(&[ORDERS, ORDERS, CARTS, CARTS, OFFERS]).await;
+        self.write_one_of(&[ORDERS, ORDERS, CARTS, CARTS, OFFERS], None).await;
     }
 
-    async fn write_one_of(&mut self, tables: &[TableId]) {
+    async fn delete_range(&mut self) {
+        let (table, first) = (self.stage.pick(&[ORDERS, CARTS]), self.stage.draw(6));
+        let [start, end] = [first, first + 1 + self.stage.draw(3)].map(|it| Bytes::from(format!("k{it}")));
+        let keys = KeyRange { start, end: Some(end) };
+        let is_shared = self.stage.regions[self.region].shared_tables.get() != 0;
+        let Ok((since, rows)) = scan(&self.cell, table, Pick::Latest).await else { return };
+        let deleted = rows.into_iter().filter(|row| row.value.is_some() && keys.contains(&row.key));
+        let rows = Vec::from_iter(deleted.map(|row| Row { table, key: row.key }));
+        if is_shared && !rows.is_empty() {
+            let op = RangeOp::new(table, keys, RangeAction::Delete).row_op();
+            let op = RowOp { expect: vec![LOCAL_GUARD, Expect::NotAfter(since)], ..op };
+            self.seen = None;
+            self.write_one_of(&[table], Some(RangeDeletion { op, rows })).await;
+        }
+    }
+
+    /// Writes a few rows of one of the tables, in the same transaction as a range deletion.
+    async fn write_one_of(&mut self, tables: &[TableId], range: Option<RangeDeletion>) {
         let (seen, stage) = (self.seen.take(), &self.stage);
         if !stage.clients_run.get() {
             return;
@@ -186,10 +211,10 @@ impl GroupClient {
         // deletions are never replicated.
         let change = || match stage.draw(12) {
             0..=2 if is_shared => Change::Delete,
-            3 if seen.is_none() => Change::Create(bytes.clone()),
+            3 if seen.is_none() && range.is_none() => Change::Create(bytes.clone()),
             _ => Change::Put(bytes.clone()),
         };
-        let changes: BTreeMap<Row, Change> = rows.map(|row| (row, change())).collect();
+        let mut changes: BTreeMap<Row, Change> = rows.map(|row| (row, change())).collect();
         let expires = table == OFFERS && is_shared && stage.draw(2) == 0;
         let op = |(row, change): (&Row, &Change)| {
             let value = Value { content_type: ContentType::Json, bytes: bytes.clone() };
@@ -201,7 +226,11 @@ impl GroupClient {
             let ttl = (expires && op != WriteOp::Delete).then_some(Ttl::fixed(1));
             RowOp { ttl, ..RowOp::new(table, row.key.clone(), op) }
         };
-        let ops: Vec<RowOp> = changes.iter().map(op).collect();
+        let mut ops: Vec<RowOp> = changes.iter().map(op).collect();
+        if let Some(RangeDeletion { op, rows }) = &range {
+            ops.push(op.clone());
+            rows.iter().for_each(|row| _ = changes.entry(row.clone()).or_insert(Change::Delete));
+        }
         let (id, condition) = (self.cell.draw_tx_id(&ops), seen.map(|(_, time)| time));
         let is_conditional =
             condition.is_some() || changes.values().any(|it| matches!(it, Change::Create(_)));
@@ -226,6 +255,7 @@ impl GroupClient {
         let tx = Transaction { id, id_from_client: true, condition, author: None, ops };
         let response = match Box::pin(self.cell.write(tx, deadline())).await.map_err(|it| trouble(it, true)) {
             Ok(TxOutcome::Committed(time)) => CallResult::Committed(time),
+            Ok(TxOutcome::Refused(_)) if range.is_some() => CallResult::Aborted,
             Ok(TxOutcome::Refused(Refusal::Stale { latest, .. })) => CallResult::Stale(latest),
             Ok(TxOutcome::Refused(_)) => CallResult::Collision,
             Ok(TxOutcome::Aborted) => CallResult::Aborted,
@@ -246,6 +276,9 @@ impl GroupClient {
             if let CallResult::Committed(time) = response {
                 (write.origin, write.responded) = (Some(Origin { time, site }), stage.micros() + TICK_MICROS);
                 stage.count("commits");
+                if range.is_some() {
+                    stage.count("range deletions");
+                }
                 if let Some(plan) = copies {
                     let waits = await_copies(stage.clone(), self.cell.clone(), plan, number, time);
                     tokio::task::spawn_local(Box::pin(waits));

@@ -1,6 +1,7 @@
 //! Drills: short geo-replication scenarios without background clients. Each makes a few writes and
 //! checks that one guarantee is met within its time limit.
 
+use super::clients::scan;
 use super::ending::{HeldRows, equal_heads, heads};
 use super::stage::{Act, CARTS, Drill, GROUP, ORDERS, Stage, soon};
 use super::stories::HOUR_MICROS;
@@ -10,7 +11,9 @@ use skein_catalog::geo::restrictions::LOCAL_GUARD;
 use skein_cell::TxOutcome;
 use skein_check::Row;
 use skein_geo::{CopiesReport, CopiesWanted, CopyState, Geo};
-use skein_model::{ContentType, Origin, RowOp, TableId, Transaction, TxClock, Value, WriteOp};
+use skein_model::{
+    ContentType, KeyRange, Origin, Pick, RowOp, TableId, Transaction, TxClock, Value, WriteOp,
+};
 use std::cell::RefCell;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -43,6 +46,7 @@ impl Stage {
             Drill::LongCut => self.long_cut().await,
             Drill::Procedures => super::procedures::run(self).await,
             Drill::Alerts => self.alerts().await,
+            Drill::Erasure => self.erasure().await,
             Drill::Tie => self.tie().await,
             Drill::PeerAhead => self.peer_ahead().await,
             Drill::Quorum => self.quorum().await,
@@ -130,6 +134,41 @@ impl Stage {
         self.act_in(0, Act::Skip(1, 5_000_000));
         clears(1, "cell-clock-ahead").await?;
         self.put(1, (ORDERS, "a".into()), None, None).await.map(drop)
+    }
+
+    /// Erases rows that all cells write, while links fail. No earlier write may remain in any cell,
+    /// and the erasing cell's later writes must survive.
+    async fn erasure(&self) -> Result<(), String> {
+        const STEPS: usize = 16;
+        let (eraser, mut kept, mut erased) = (self.pick(&self.living()), Vec::new(), Vec::new());
+        for step in 0..STEPS {
+            let target = self.pick(&self.living());
+            self.wan.cut(target, self.pick(&self.others(target)), self.draw(3) != 0);
+            if step == STEPS / 2 {
+                let ranges = vec![(CARTS, KeyRange::of_prefix(b"a"))];
+                self.on(eraser, async |cell| cell.erase(ranges, soon()).await).await?;
+            }
+            let (region, prefix) = (self.pick(&self.living()), self.pick(&["a", "a", "b"]));
+            let write = self.put(region, (CARTS, format!("{prefix}{step}")), None, None).await?;
+            match prefix {
+                "a" if step < STEPS / 2 => erased.push(write.row.key),
+                "a" if region != eraser => {}
+                _ => kept.push(write),
+            }
+            self.pause(self.draw(600)).await;
+        }
+        self.wan.heal();
+        self.pause(2_000).await;
+        self.everywhere(&kept).await?;
+        for region in self.living() {
+            let (_, versions) = self.on(region, async |cell| scan(&cell, CARTS, Pick::Between).await).await?;
+            let left = versions.iter().find(|version| erased.contains(&version.key));
+            ensure!(left.is_none(), "region {region} still has {left:?}");
+            let rollback =
+                self.on(region, async |cell| cell.group(GROUP).map(|it| it.rollback.clone())).await?;
+            ensure!(rollback.is_none(), "region {region} takes the erasure for a rollback");
+        }
+        Ok(())
     }
 
     /// Checks that confirmed writes survive the loss of a region. The region is destroyed in the

@@ -61,6 +61,7 @@ pub enum Drill {
     PeerAhead,
     Quorum,
     Alerts,
+    Erasure,
     /// See `procedures.rs`.
     Procedures,
 }
@@ -85,7 +86,7 @@ impl GeoPlan {
     fn of_drill(drill: Drill, mut rng: Rng) -> GeoPlan {
         let mut small = || (1, 1 + usize::from(rng.one_in(4)));
         let cells = match drill {
-            Drill::Loss | Drill::Quorum => vec![small(), small(), small()],
+            Drill::Loss | Drill::Quorum | Drill::Erasure => vec![small(), small(), small()],
             Drill::LongCut | Drill::Tie | Drill::Alerts => vec![small(), small()],
             Drill::Procedures => [small(), small(), small()][..rng.between(2, 3) as usize].to_vec(),
             Drill::PeerAhead => vec![(3, 2), (1, 1)],
@@ -103,7 +104,8 @@ impl GeoPlan {
 
     pub fn draw(what: What, seed: u64) -> GeoPlan {
         let rng = Rng::new(seed).fork("group", 0);
-        let drills = [Drill::LongCut, Drill::Tie, Drill::PeerAhead, Drill::Quorum, Drill::Alerts];
+        let drills =
+            [Drill::LongCut, Drill::Tie, Drill::PeerAhead, Drill::Quorum, Drill::Alerts, Drill::Erasure];
         match what {
             What::Procedures => GeoPlan::of_drill(Drill::Procedures, rng),
             What::Loss => GeoPlan::of_drill(Drill::Loss, rng),

@@ -470,7 +470,9 @@ impl<'a> LookUp<'a> {
                 observed.indexed.push(indexed);
             }
         }
-        if !observed.fired.is_empty() && self.cohort.inner.shared.versions.has(CellVersion::V0_10) {
+        let is_upgraded = || self.cohort.inner.shared.versions.has(CellVersion::V0_10);
+        observed.allows_deadline = attempt.is_some() && is_upgraded();
+        if !observed.fired.is_empty() && is_upgraded() {
             observed.complete_events(&tx.ops);
         }
         if attempt.is_some() || depends_on_rows(tx) || observed.indexed.iter().any(|it| it.old_ends.is_some())

@@ -71,6 +71,8 @@ pub struct Observed {
     pub repeated: BTreeSet<usize>,
     /// The ranges that have a condition, keyed by operation position.
     pub ranges: BTreeMap<usize, ObservedRange>,
+    /// Whether the cell version allows an attempt to have a deadline.
+    pub allows_deadline: bool,
 }
 
 impl Observed {

@@ -158,7 +158,9 @@ impl Sequencer {
         if let Some(time) = prepared {
             plan.stamp_events(tx, time);
         }
-        let deadline = prepared.and_then(|time| self.commit_deadline(tx, observed, time));
+        let deadline = prepared
+            .filter(|_| observed.allows_deadline)
+            .and_then(|time| self.commit_deadline(tx, observed, time));
         let Plan { after: latest, skipped, mut values, added, kept_ttls, .. } = plan;
         // Any part of this attempt that is already prepared or staged is kept.
         let present = self.locks.get(&tx.id).filter(|intent| intent.attempt.number == begin.attempt);
@@ -212,9 +214,6 @@ impl Sequencer {
     /// The first timestamp after `prepared` at which a value that the transaction has looked up
     /// expires, or at which a held range may lose a row in that way.
     fn commit_deadline(&self, tx: &Transaction, observed: &Observed, prepared: TxClock) -> Option<TxClock> {
-        if observed.ranges.is_empty() {
-            return None;
-        }
         let ops = tx.ops.iter().enumerate();
         let ends = ops.filter_map(|(position, op)| self.latest(position, op, observed).0.ends());
         let unchecked = observed.ranges.values().filter_map(|range| Some(range.held.checked_until?.next()));

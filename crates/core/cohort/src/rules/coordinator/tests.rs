@@ -583,6 +583,16 @@ fn one_coordinator_that_meets_locked_rows() {
 }
 
 #[test]
+fn a_wide_transaction_that_meets_locked_rows_prepares_in_waves() {
+    let sites = vec![site(true, true), site(true, false), site(true, false)];
+    let mut world = World::new(sites, 1, Faults { blocked: 1, ..NO_FAULTS });
+    world.running.iter_mut().flatten().for_each(|running| running.core.narrow_max = 1);
+    let (states, ends) = explore(world, 9);
+    println!("{states} states");
+    assert!(ends.contains(&Some(Some(TxClock(27)))), "the second attempt is among them: {ends:?}");
+}
+
+#[test]
 fn coordinators_that_are_told_that_rows_have_moved_plan_anew() {
     let sites = [site(true, true), site(true, false)];
     for (coordinators, faults) in

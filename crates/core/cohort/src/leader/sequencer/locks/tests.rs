@@ -288,14 +288,19 @@ fn what_is_proposed_about_one_that_waits_is_not_forgotten() {
 #[test]
 fn an_attempt_must_commit_before_a_held_row_may_expire() {
     use crate::leader::sequencer::ObservedRange;
-    use skein_model::{KeyRange, RangeAction, RangeOp};
+    use skein_model::{KeyRange, RangeAction, RangeOp, Ttl};
     use skein_storage::rows::HeldRange;
-    let (op, end) = (RangeOp::new(TableId(1), KeyRange::ALL, RangeAction::Hold), TxClock(2 * WALL));
-    for (ends, checked_until) in [(Some(end), None), (None, Some(end.prev()))] {
-        let (mut b, mut observed) = (Bench::new(), seen(1));
+    let (range, end) = (RangeOp::new(TableId(1), KeyRange::ALL, RangeAction::Hold), TxClock(2 * WALL));
+    let of_range = |ends, checked_until| {
         let held = HeldRange { ends, checked_until, ..HeldRange::default() };
-        observed.ranges.insert(0, ObservedRange { op: op.clone(), since: TxClock(1), held });
-        let tx = Transaction { condition: Some(TxClock(1)), ..tx(1, vec![op.row_op()]) };
+        let ranges = [(0, ObservedRange { op: range.clone(), since: TxClock(1), held })].into();
+        (range.row_op(), Observed { ranges, ..seen(1) })
+    };
+    let row = Latest { time: TxClock(1), live: true, ttl: Some(Ttl::until(end)), ..Latest::default() };
+    let of_row = (op("h", WriteOp::Hold), Observed { rows: vec![row], ..seen(1) });
+    for (op, observed) in [of_range(Some(end), None), of_range(None, Some(end.prev())), of_row] {
+        let (mut b, observed) = (Bench::new(), Observed { allows_deadline: true, ..observed });
+        let tx = Transaction { condition: Some(TxClock(1)), ..tx(1, vec![op]) };
         let begin = Begin { tx, fingerprint: 0, attempt: 1, division: 0, stage: None };
         // The second response comes from the intent.
         for _ in 0..2 {

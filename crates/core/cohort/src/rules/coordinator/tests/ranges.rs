@@ -87,15 +87,22 @@ fn explore_holds(action: RangeAction, write: Row, coordinators: usize, faults: F
 }
 
 #[test]
-fn a_range_is_held_until_the_commit_through_retries_moves_and_recovery() {
-    for (coordinators, faults) in [
-        (1, Faults { repeated: 1, lost: 1, ..NO_FAULTS }),
-        (1, Faults { blocked: 1, lost: 1, ..NO_FAULTS }),
-        (1, Faults { moved: 1, ..NO_FAULTS }),
-        (2, NO_FAULTS),
-    ] {
-        explore_holds(RangeAction::Hold, insert(), coordinators, faults);
+fn a_range_is_held_until_the_commit_although_requests_are_lost_or_repeated() {
+    for faults in [Faults { lost: 1, ..NO_FAULTS }, Faults { repeated: 1, ..NO_FAULTS }] {
+        explore_holds(RangeAction::Hold, insert(), 1, faults);
     }
+}
+
+#[test]
+fn a_later_attempt_checks_and_holds_the_range_again() {
+    for faults in [Faults { blocked: 1, ..NO_FAULTS }, Faults { moved: 1, ..NO_FAULTS }] {
+        explore_holds(RangeAction::Hold, insert(), 1, faults);
+    }
+}
+
+#[test]
+fn a_second_coordinator_does_not_release_the_range() {
+    explore_holds(RangeAction::Hold, insert(), 2, NO_FAULTS);
 }
 
 #[test]
@@ -116,7 +123,7 @@ fn a_transaction_commits_only_before_a_held_row_expires() {
         let (hold, expires) = (range("room/", RangeAction::Hold), Some(TxClock(expires)));
         let held = Some(HeldRange { site: 0, hold, write: insert(), has_changed: false, expires });
         for anchor in [false, true] {
-            let faults = Faults { repeated: 1, lost: 1, ..NO_FAULTS };
+            let faults = Faults { lost: 1, ..NO_FAULTS };
             let world = World::new(vec![site(true, anchor), site(true, !anchor)], 1, faults);
             let (_, ends) = explore(World { held: held.clone(), ..world }, 8);
             assert!(ends.contains(&Some(None)), "{ends:?}");

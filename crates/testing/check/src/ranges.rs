@@ -4,6 +4,9 @@
 //! Every scan, index query and watch must agree with the model, so no range operation is visible in
 //! part. A read that a transaction holds must have the same result at the commit timestamp, so
 //! there are no *phantoms* (Eswaran et al., "The Notions of Consistency and Predicate Locks", 1976).
+//!
+//! An erasure changes the past, so a reader may miss the versions that it erases. Only
+//! [`check_erased`] requires that they are gone.
 
 use super::{Moment, Row, Truth, Violation, Watched, watches};
 use bytes::Bytes;
@@ -99,6 +102,8 @@ pub struct Effects {
     pub holds: Vec<Hold>,
     /// The ranges to delete, except for the rows in `writes`.
     pub deleted: Vec<Selection>,
+    /// Whether the history of the deleted ranges is erased, too.
+    pub erases: bool,
     /// The writes to single rows, including staged writes.
     pub writes: BTreeMap<Row, Write>,
 }
@@ -133,6 +138,23 @@ pub fn check(history: &RangeHistory) -> Result<(), Violation> {
     history.commits.iter().try_for_each(|commit| model.check_holds(commit))
 }
 
+/// Checks that notifications which began after all erasures contain no erased value.
+pub fn check_erased(commits: &[Commit], watched: &[(KeyRange, Watched)]) -> Result<(), Violation> {
+    for (_, Watched { table, versions, .. }) in watched {
+        let mut values = versions.iter().filter(|(.., value)| value.is_some());
+        if let Some((key, time, _)) = values.find(|(key, time, _)| is_erased(commits, *table, key, *time)) {
+            return Err(Violation(format!("{key:?} of {time} in table {table} has survived its erasure")));
+        }
+    }
+    Ok(())
+}
+
+fn is_erased(commits: &[Commit], table: TableId, key: &[u8], written: TxClock) -> bool {
+    let erasures = commits.iter().filter(|commit| commit.effects.erases && written <= commit.time);
+    let mut ranges = erasures.flat_map(|commit| &commit.effects.deleted);
+    ranges.any(|range| range.table == table && range.keys.contains(key))
+}
+
 #[derive(Clone, Copy)]
 struct Version<'a> {
     commit: &'a Commit,
@@ -146,15 +168,17 @@ impl Version<'_> {
     }
 }
 
-/// The versions of each row, oldest first.
-#[derive(Default)]
-struct Model<'a>(BTreeMap<Row, Vec<Version<'a>>>);
+struct Model<'a> {
+    commits: &'a [Commit],
+    /// The versions of each row, oldest first.
+    versions: BTreeMap<Row, Vec<Version<'a>>>,
+}
 
 impl<'a> Model<'a> {
     fn of(commits: &'a [Commit]) -> Result<Model<'a>, Violation> {
+        let mut model = Model { commits, versions: BTreeMap::new() };
         let mut commits = Vec::from_iter(commits);
         commits.sort_by_key(|commit| commit.time);
-        let mut model = Model::default();
         for commit in commits {
             let Commit { time, effects, .. } = commit;
             let deleted = effects.deleted.iter().flat_map(|selection| model.rows(selection));
@@ -164,7 +188,7 @@ impl<'a> Model<'a> {
                 .collect();
             writes.extend(effects.writes.clone());
             for (row, write) in writes {
-                let versions = model.0.entry(row.clone()).or_default();
+                let versions = model.versions.entry(row.clone()).or_default();
                 if versions.last().is_some_and(|last| last.commit.time == *time) {
                     return Err(Violation(format!("two transactions wrote {row:?} at {time}")));
                 }
@@ -182,7 +206,9 @@ impl<'a> Model<'a> {
     }
 
     fn rows(&self, selection: &Selection) -> impl Iterator<Item = (&Row, &Vec<Version<'a>>)> {
-        self.0.iter().filter(|(row, _)| row.table == selection.table && selection.keys.contains(&row.key))
+        self.versions
+            .iter()
+            .filter(|(row, _)| row.table == selection.table && selection.keys.contains(&row.key))
     }
 
     /// The result of a read at a timestamp, without the writes of the transaction `reader`.
@@ -207,7 +233,8 @@ impl<'a> Model<'a> {
 
     fn check_snapshot(&self, snapshot: &Snapshot) -> Result<(), Violation> {
         let Snapshot { selection, at, rows, fresh_from } = snapshot;
-        let expected = self.read(selection, *at, None);
+        let mut expected = self.read(selection, *at, None);
+        expected.retain(|row| rows.contains(row) || !is_erased(self.commits, selection.table, &row.0, row.1));
         if *rows != expected {
             let difference = difference(rows, &expected);
             return Err(Violation(format!("a read of {selection:?} at {at} has {difference}")));
@@ -251,7 +278,11 @@ impl<'a> Model<'a> {
         let window = watched.from.next()..=watched.to.unwrap_or(TxClock::MAX);
         for (row, versions) in self.rows(&selection) {
             for version in versions.iter().filter(|version| window.contains(&version.commit.time)) {
-                truth.add(row.clone(), version.commit.time, version.document.map(Document::json))?;
+                let time = version.commit.time;
+                let is_reported = || watched.versions.iter().any(|it| (&it.0, it.1) == (&row.key, time));
+                if !is_erased(self.commits, row.table, &row.key, time) || is_reported() {
+                    truth.add(row.clone(), time, version.document.map(Document::json))?;
+                }
             }
             // The cell deletes an expired value at a timestamp of its own choice.
             for (_, time, _) in watched.versions.iter().filter(|it| it.0 == row.key && it.2.is_none()) {

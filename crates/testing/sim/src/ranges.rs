@@ -1,9 +1,9 @@
 //! Deterministic simulation of the whole cell with [range operations](skein_model::ranges), under
 //! the faults of the [nemesis](crate::nemesis).
 //!
-//! Clients hold, delete and rewrite ranges of an ordinary and a partitioned table, and read them in
-//! every way. [`skein_check::ranges`] compares the results with a reference model. At the end, no
-//! index entry may be stale, and no applied write may still be staged.
+//! Clients hold, delete, erase and rewrite ranges of an ordinary and a partitioned table, and read
+//! them in every way. [`skein_check::ranges`] compares the results with a reference model. At the
+//! end, no index entry may be stale, no applied write may be staged, and all erasures must be done.
 
 mod reads;
 mod writes;
@@ -20,11 +20,12 @@ use super::world::{Failure, Outcome, run};
 use bytes::Bytes;
 use skein_cell::{Cell, RequestError, ScanRequest, TxStatus};
 use skein_check::When;
-use skein_check::ranges::{Commit, Effects, RangeHistory, Selection};
+use skein_check::ranges::{Commit, Effects, RangeHistory, Selection, check_erased};
+use skein_model::erasure::ErasureStatus;
 use skein_model::index::Index;
 use skein_model::planted::{self, Bug};
 use skein_model::ranges::StagingId;
-use skein_model::system_tables::{FIRST_PARTITIONED, STAGED_WRITES};
+use skein_model::system_tables::{ERASURE_PROGRESS, FIRST_PARTITIONED, STAGED_WRITES};
 use skein_model::{KeyRange, TableId, TxClock, TxId};
 use skein_values::Values;
 use std::cell::RefCell;
@@ -62,6 +63,7 @@ pub fn simulate(seed: u64, trace: Trace) -> Result<Outcome, Box<Failure>> {
         indexed: TABLES.into_iter().filter(|_| !rng.one_in(4)).collect(),
         has_ttls: !rng.one_in(3),
         retain: if rng.one_in(4) { "3s" } else { "1h" },
+        erased: TABLES.get(rng.below(6) as usize).copied(),
         ..Ledger::default()
     };
     run(CellWithRanges(Rc::new(ledger)), plan(seed), trace)
@@ -73,6 +75,8 @@ struct Ledger {
     indexed: Vec<TableId>,
     has_ttls: bool,
     retain: &'static str,
+    /// The table in which ranges are erased. It gets no staged writes, which an erasure removes.
+    erased: Option<TableId>,
     progress: Progress,
     history: RefCell<RangeHistory>,
     /// The transactions whose outcome is not known yet, each with the staging that it applies.
@@ -96,7 +100,7 @@ impl System for CellWithRanges {
     ];
 
     async fn open(&self, place: Place) -> Result<Rc<WholePeer>, NoStart> {
-        Whole.open(place).await
+        Whole.open(place).await.inspect(|peer| peer.cell.start_erasing())
     }
 
     fn crashed(&self, _: &Machine) {}
@@ -136,6 +140,9 @@ impl RangeSite {
                 0..10 => Box::pin(self.write_rows(rng, &selection)).await,
                 10..22 => Box::pin(self.hold_and_write(rng, selection)).await,
                 22..27 => Box::pin(self.delete_range(rng, selection)).await,
+                27..30 if self.ledger.erased == Some(selection.table) => {
+                    Box::pin(self.erase_range(rng, selection)).await
+                }
                 27..30 => Box::pin(self.rewrite_range(rng, selection)).await,
                 30 if rng.one_in(2) => Box::pin(self.empty_table(rng, selection.table)).await,
                 _ => Box::pin(self.read_at_any_time(rng, selection)).await,
@@ -180,6 +187,7 @@ impl RangeSite {
         tally.count("commits");
         tally.add("range holds committed", effects.holds.len() as u64);
         tally.add("range deletions committed", effects.deleted.len() as u64);
+        tally.add("erasures committed", effects.erases.into());
         tally.add("stagings applied", staging.is_some().into());
         self.ledger.applied.borrow_mut().extend(staging);
         self.shared.saw_time(time);
@@ -193,7 +201,11 @@ impl RangeSite {
         if !progress.has_schema.get() {
             let define = |table: TableId| {
                 let index = if self.ledger.indexed.contains(&table) { "index: colour;" } else { "" };
-                format!("table t{0} {{ id: {0}; retain: {1}; {index} }};", table.0, self.ledger.retain)
+                let partition = if table.separator().is_some() { r#"partition: "/";"# } else { "" };
+                format!(
+                    "table t{0} {{ id: {0}; retain: {1}; {partition} {index} }};",
+                    table.0, self.ledger.retain
+                )
             };
             let (schema, values) = (TABLES.map(define).concat(), Values::new(self.cell.clone()));
             let mut put = async || self.cell.admin().put_schema(&schema, None, soon()).await;
@@ -213,16 +225,16 @@ impl RangeSite {
             let status = progress.insist(shared, "the outcome of a transaction", &mut ask).await;
             self.settle(&id, if let TxStatus::Committed(time) = status { Some(time) } else { None });
         }
+        while let Some(what) =
+            progress.insist(shared, "hidden rows", &mut async || Box::pin(self.leftovers()).await).await
+        {
+            progress.wait_for(shared, what).await;
+        }
         for table in TABLES {
             progress.insist(shared, "a table", &mut async || Box::pin(self.read_all(table)).await).await;
         }
         if let Err(violation) = skein_check::ranges::check(&self.ledger.history.borrow()) {
             return shared.break_with(violation.to_string());
-        }
-        while let Some(what) =
-            progress.insist(shared, "hidden rows", &mut async || Box::pin(self.leftovers()).await).await
-        {
-            progress.wait_for(shared, format!("the removal of {what}")).await;
         }
         progress.is_judged.set(true);
     }
@@ -233,7 +245,13 @@ impl RangeSite {
         let until = self.scan(selection.clone(), When::Present, None).await?.snapshot.at;
         let first = self.ledger.history.borrow().commits.iter().map(|commit| commit.time).min();
         let since = self.cell.oldest_readable(table, first.unwrap_or(until).prev(), soon()).await?;
-        self.watch(&selection, Some(since), |closed| until <= closed).await
+        let earlier = self.ledger.history.borrow().watched.len();
+        self.watch(&selection, Some(since), |closed| until <= closed).await?;
+        let history = self.ledger.history.borrow();
+        if let Err(violation) = check_erased(&history.commits, &history.watched[earlier..]) {
+            self.shared.break_with(violation.to_string());
+        }
+        Ok(())
     }
 
     /// Describes any hidden rows that should no longer exist.
@@ -247,13 +265,19 @@ impl RangeSite {
             let colours = rows.snapshot.rows.iter().filter_map(|(.., value)| reads::colour_of(value));
             let entries = keys_of(index_of(*table).rows).await?;
             if entries.len() != colours.count() {
-                return Ok(Some(format!("stale index entries: {entries:?} for {:?}", rows.snapshot.rows)));
+                return Ok(Some(format!(
+                    "the removal of stale index entries: {entries:?} for {:?}",
+                    rows.snapshot.rows
+                )));
             }
+        }
+        if keys_of(ERASURE_PROGRESS).await?.iter().any(|key| ErasureStatus::unfinished_keys().contains(key)) {
+            return Ok(Some("the end of an erasure".to_owned()));
         }
         let staged = keys_of(STAGED_WRITES).await?;
         let applied = self.ledger.applied.borrow();
         let mut left = applied.iter().filter(|staging| staged.iter().any(|key| staging.keys().contains(key)));
-        Ok(left.next().map(|staging| format!("the writes of {staging:?}")))
+        Ok(left.next().map(|staging| format!("the removal of the writes of {staging:?}")))
     }
 }
 

@@ -63,3 +63,14 @@ fn a_watch_reports_each_row_of_a_range_deletion() {
     assert!(passes(&["a", "b"]));
     assert!(!passes(&["a"]) && !passes(&["a", "b", "b"]) && !passes(&["a", "b", "c"]));
 }
+
+#[test]
+fn erased_versions_may_be_missing_and_must_be_gone_in_the_end() {
+    let mut history = with_deletion();
+    history.snapshots.push(Snapshot { selection: all(), at: TxClock(2), rows: Vec::new(), fresh_from: 0 });
+    let versions = vec![("a".into(), TxClock(1), Some(RED.json()))];
+    let watched = [(KeyRange::ALL, Watched { table: TABLE, from: TxClock::ZERO, versions, to: None })];
+    assert!(check(&history).is_err() && check_erased(&history.commits, &watched).is_ok());
+    history.commits[0].effects.erases = true;
+    assert!(check(&history).is_ok() && check_erased(&history.commits, &watched).is_err());
+}

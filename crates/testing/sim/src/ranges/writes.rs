@@ -1,4 +1,4 @@
-//! Transactions that write rows, and that hold, delete and rewrite ranges.
+//! Transactions that write rows, and that hold, delete, erase and rewrite ranges.
 
 use super::reads::{Reading, up_to};
 use super::{COLOURS, RangeSite, all_keys, draw_selection};
@@ -162,6 +162,14 @@ impl RangeSite {
             _ => {}
         }
         self.commit_in_race(rng, draft, &selection).await?;
+        self.revisit(rng, selection).await
+    }
+
+    pub(super) async fn erase_range(&self, rng: &mut Rng, selection: Selection) -> Result<(), RequestError> {
+        let erasure = self.cell.new_erasure(vec![(selection.table, selection.keys.clone())]);
+        let ops = [erasure.range_ops(), erasure.record_ops()].concat();
+        let effects = Effects { deleted: vec![selection.clone()], erases: true, ..Effects::default() };
+        self.commit_in_race(rng, Draft { ops, effects, ..Draft::default() }, &selection).await?;
         self.revisit(rng, selection).await
     }
 

@@ -9,6 +9,7 @@ mod concurrency;
 mod dead;
 mod dispatcher;
 mod draft;
+mod erasure;
 mod events;
 mod expiry;
 mod failures;
@@ -114,6 +115,7 @@ impl Apps {
         cell.start_job(ages::MeasureAges { apps: weak(), seen: None });
         cell.start_job(expiry::ExpireRuns(weak()));
         cell.start_job(old_code::DeleteOldCode::new(weak()));
+        apps.add_eraser(weak());
         apps
     }
 

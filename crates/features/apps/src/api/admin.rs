@@ -126,9 +126,7 @@ pub(super) async fn respond(route: Operation, request: Request<'_>) -> HttpResul
             let [secret] = parameters(query, ["name"]);
             let secret = text("name", secret.unwrap_or_default())?.into_owned();
             let value = if verb == Verb::Put { Some(secret_value(view, headers, body).await?) } else { None };
-            shown(
-                &*apps.change(&view.cell()?, name, AppChange::Secret(name.to_owned(), secret, value)).await?,
-            )
+            shown(&*apps.set_secret(&view.cell()?, (name, secret), value).await?)
         }
         _ => shown(&app),
     }

@@ -14,7 +14,7 @@ use futures_util::future::BoxFuture;
 use skein_api::format::count;
 use skein_catalog::{CatalogError, Command, Refusal};
 use skein_cell::{Cell, Job, JobReport, JobResult, Next, Placement, RequestError, ScanRequest};
-use skein_model::apps::{App, AppChange, AppLimits, AppState, AppVersion, Code, Manifest, STATE_KEY};
+use skein_model::apps::{App, AppChange, AppLimits, AppState, AppVersion, Code, Manifest, STATE_KEY, Secret};
 use skein_model::system_tables::{APP_CODE, APP_EVENTS};
 use skein_model::{CellVersion, ContentType, Expect, RowOp, Value, WriteOp, is_table_name, table_name_fault};
 use std::sync::Arc;
@@ -159,6 +159,22 @@ impl Apps {
         Ok(self.known_app(name)?)
     }
 
+    /// Sets or removes a secret, and erases its former value.
+    pub(crate) async fn set_secret(
+        &self,
+        cell: &Cell,
+        (app, name): (&str, String),
+        value: Option<Secret>,
+    ) -> Result<Arc<App>, AdminError> {
+        self.refresh(step_deadline()).await?;
+        let had_value = self.known_app(app)?.secrets.get(&name).is_some();
+        let changed = self.change(cell, app, AppChange::Secret(app.to_owned(), name, value)).await?;
+        if had_value {
+            self.erase_secrets().await?;
+        }
+        Ok(changed)
+    }
+
     /// A warning for each former handler of an app that still has events.
     pub(crate) async fn orphaned_events(&self, app: &App) -> Vec<String> {
         let mut warnings = Vec::new();
@@ -191,6 +207,9 @@ impl Apps {
             self.refresh(step_deadline()).await.map_err(unconfirmed)?;
             self.settled(cell).await?;
             self.delete_code(app.versions().filter_map(|it| it.code.as_ref())).await;
+            if app.secrets.iter().next().is_some() {
+                self.erase_secrets().await?;
+            }
             Ok(())
         })
     }

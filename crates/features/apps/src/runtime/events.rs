@@ -246,7 +246,9 @@ impl Apps {
         if self.now() < key.due && stored.event.not_before == key.due {
             return Ok(Handled::NotDue);
         }
-        if self.is_obsolete(&owner, &mut stored.event).await? {
+        if self.is_obsolete(&owner, &mut stored.event).await?
+            || self.has_erased(std::slice::from_ref(&stored)).await?
+        {
             self.commit(vec![stored.deletion()], None, step_deadline()).await?.map_err(|_| Stop::Again)?;
             return Ok(Handled::Gone);
         }
@@ -462,6 +464,9 @@ impl Apps {
             events.push(stored);
         }
         let Some(first) = events.first() else { return Ok(true) };
+        if self.has_erased(&events).await? {
+            return Ok(false);
+        }
         let (mut scope, nothing) = (self.scope_of(&owner, &first.event)?, Draft::default());
         if scope.version.manifest.handlers[&owner.name].batch.is_none() {
             return Ok(false);

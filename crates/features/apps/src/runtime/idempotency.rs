@@ -45,6 +45,8 @@ struct Found {
     is_foreign: bool,
     /// Whether the record is from another cell, or from before a restore or a rollback.
     is_from_other_history: bool,
+    /// Whether this cell wrote the record before the backup from which it was restored.
+    is_from_backup: bool,
     key: Bytes,
 }
 
@@ -325,6 +327,8 @@ impl Apps {
                         && place.is_some_and(|(group, _)| group.me != record.cell),
                     is_from_other_history: origin.site != state.home().site
                         || place.is_none_or(|(_, range)| range.indexed_after.is_none_or(|it| row.time <= it)),
+                    is_from_backup: origin.time == row.time
+                        && state.backups.restored.as_ref().is_some_and(|restored| row.time <= restored.at),
                     key: row.key.clone(),
                     record,
                 });
@@ -423,7 +427,7 @@ impl Apps {
     }
 
     /// Rejects a write to a group if the transaction's ancestors have run before and caused other
-    /// events, of which one has written to a group. Returns the marks that `group` lacks.
+    /// events, of which one has written to a group. Returns the marks to write.
     async fn check_ancestry(
         &self,
         state: &CatalogState,
@@ -431,21 +435,23 @@ impl Apps {
         group: &GeoGroup,
         deadline: Instant,
     ) -> Result<Vec<Provenance>, AppError> {
-        let (mut missing, mut is_marked_before) = (Vec::new(), Vec::new());
-        for mark in ancestry_marks(transaction).into_iter().flatten() {
-            let mut found = self.find_records(state, mark, deadline).await?;
-            found.retain(|it| !it.is_foreign);
-            is_marked_before.push(found.iter().any(|it| it.is_from_other_history));
-            missing.extend(found.iter().all(|it| it.record.group != group.name).then_some(mark));
-        }
-        if is_marked_before == [true, false] {
+        let Some([of_root, of_digest]) = ancestry_marks(transaction) else { return Ok(Vec::new()) };
+        let mut same = self.find_records(state, of_digest, deadline).await?;
+        let mut any = self.find_records(state, of_root, deadline).await?;
+        [&mut same, &mut any].into_iter().for_each(|found| found.retain(|it| !it.is_foreign));
+        let is_lost = |it: &Found| it.is_from_other_history && !it.is_from_backup;
+        let has_lost_writes = any.iter().any(is_lost);
+        if has_lost_writes && !same.iter().any(|it| it.is_from_other_history) {
             return Err(AppError::Invalid(format!(
                 "the cause of this event has run before a restore or a failover, and may then have emitted other \
                  events, which have written to group {}; retry the dead letter by its ID if it is still needed",
                 group.name
             )));
         }
-        Ok(missing)
+        // The root's mark is renewed with each new digest, unless that would hide a lost write.
+        let is_new = same.iter().all(|it| it.record.group != group.name);
+        let marks = [is_new.then_some(of_digest), (is_new && !has_lost_writes).then_some(of_root)];
+        Ok(marks.into_iter().flatten().collect())
     }
 
     /// Rejects the deletion of a range if records could not make it take effect once.

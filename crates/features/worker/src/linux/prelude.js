@@ -4,7 +4,7 @@
 // Reports are built as text, because that is faster than objects. "Members" are the text of a JSON
 // object without its braces.
 
-const { stringify } = JSON
+const { parse, stringify } = JSON
 const WRITE = 0, EMIT = 1, REPLIES = 2
 const SETTINGS = ["table", "on", "allow", "limits"] // the exports that are not handlers
 
@@ -16,6 +16,7 @@ let ahead = {} // responses that came with the call and are still valid
 const uncaught = new Map() // rejected promises without a handler, with their reasons and steps
 const bugs = new WeakSet() // errors for invalid requests and values
 const doublesRead = new Set() // the long doubles that this call has received
+let lastDigits // the last long number that `JSON.stringify` has written
 let exact // the lossless JSON of the JavaScript client
 let races // the exports of `races.js`, if the app has workflows
 
@@ -732,12 +733,20 @@ export function connect(functions) {
     throw refusal(status, show(detail).toWellFormed())
   }
   // Otherwise `JSON.stringify` would throw for a row that has a long integer.
-  Object.defineProperty(BigInt.prototype, "toJSON", {
-    value() {
-      return JSON.rawJSON(String(this))
-    },
-    writable: true,
-  })
+  for (const { prototype } of [BigInt, exact.ExactNumber]) {
+    Object.defineProperty(prototype, "toJSON", {
+      value() {
+        return JSON.rawJSON((lastDigits = String(this)))
+      },
+      writable: true,
+    })
+  }
+  // Otherwise `JSON.parse(JSON.stringify(row))`, a common way to copy, would round that number.
+  JSON.parse = (text, reviver) => {
+    const isCopy = lastDigits !== undefined && typeof text === "string" && text.includes(lastDigits)
+    lastDigits = undefined
+    return isCopy && typeof reviver !== "function" ? parsed(text) : parse(text, reviver)
+  }
   // Otherwise bytes within JSON would become an object with a field for each byte.
   Object.defineProperty(Uint8Array.prototype, "toJSON", {
     value() {
@@ -808,6 +817,7 @@ export function begin(message) {
 export function advance() {
   const { step, state } = run
   races.idle()
+  lastDigits = undefined // a replay skips the code of steps
   if (run.stopped) return ""
   if (run.misuse) throw run.misuse
   if (state.failed) throw state.value
@@ -860,6 +870,6 @@ export function isBug(error) {
 /** Ends a call. */
 export function close() {
   if (run) races.end()
-  run = openDb = undefined
+  run = openDb = lastDigits = undefined
   doublesRead.clear()
 }

@@ -213,3 +213,14 @@ fn a_missing_value_never_becomes_an_unfiltered_query() {
         assert_error(&worker.call("f", json!(options)), "TypeError");
     }
 }
+
+#[test]
+fn a_bound_that_is_missing_by_mistake_does_not_widen_a_range() {
+    let mut worker = Worker::start("export const f = (code, db) => eval(code)");
+    for code in ["db.deleteRange('t', { from: 'a', to: undefined })", "db.scan('t', { prefix: undefined })"] {
+        assert_error(&worker.call("f", json!(code)), "must be a string");
+    }
+    let report = worker.call("f", json!("db.count('t', { prefix: 'a/', to: undefined })"));
+    assert_eq!(report, json!({"count": {"table": "t", "prefix": "a/"}}));
+    assert_eq!(worker.round_trip(json!({"count": 3})), json!({"reply": 3}));
+}

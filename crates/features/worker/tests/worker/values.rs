@@ -10,7 +10,7 @@ fn changing_one_field_changes_no_other() {
     let vectors: Value = serde_json::from_str(vectors).unwrap();
     let mut worker = Worker::start(
         "export function f(_, db) {
-          const value = { ...structuredClone(db.get('t', 'k')), n: 2 }
+          const value = { ...JSON.parse(JSON.stringify(structuredClone(db.get('t', 'k')))), n: 2 }
           db.put('t', 'k', value, { contentType: 'a/b' })
           return [JSON.stringify(value), db.get('t', 'k')]
         }",

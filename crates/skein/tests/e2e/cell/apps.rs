@@ -1,11 +1,13 @@
 //! Apps on real servers with real workers.
 
 mod deployments;
+mod erasure;
 mod examples;
 mod faults;
 mod hostile;
 mod once;
 mod queries;
+mod ranges;
 mod rights;
 mod secrets;
 mod waiting;
@@ -64,6 +66,13 @@ fn post(peer: &Peer, target: &str, data: Value) -> Reply {
 #[track_caller]
 fn becomes(peer: &Peer, row: &str, value: Value) {
     within(|| Some(peer.get(row)).filter(|reply| reply.status == 200 && reply.json() == value));
+}
+
+/// An external worker's attempt, which a test drives one report at a time.
+fn take_call(peer: &Peer) -> impl Fn(Value) -> Reply + use<> {
+    let call = admin(peer, "POST", "/admin/work/w", "").said("call").to_owned();
+    let addr = peer.server.admin.clone();
+    move |report| ask(&addr, "POST", "/admin/work/w", &[("Call", &call)], report.to_string().as_bytes())
 }
 
 fn workers(peer: &Peer) -> Vec<Pid> {
@@ -138,7 +147,7 @@ fn calls_take_turns_repeat_safely_and_read_the_past() {
     problem(&post(&peer, "/nosuch@add", json!(1)), 404, "app-not-found");
 
     assert_eq!(ok(post(&peer, "/lab@list", json!({"phantoms": "allowed"}))), json!(["a", "own"]));
-    problem_saying(&post(&peer, "/lab@list", json!({})), 500, "app-failed", "phantoms");
+    assert_eq!(ok(post(&peer, "/lab@list", json!({}))), json!(["a", "own"]));
     problem_saying(&post(&peer, "/lab@twice", json!(1)), 409, "app-refused", "already exists");
 }
 

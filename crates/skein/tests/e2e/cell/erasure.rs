@@ -10,15 +10,15 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 /// Small segments keep the search quick.
-const FLAGS: [&str; 2] = ["--log-segment", "4MiB"];
+pub(super) const FLAGS: [&str; 2] = ["--log-segment", "4MiB"];
 
 /// A text that occurs nowhere else. It is random, so LZ4 stores its first copy in a block as it is.
-fn token(seed: u64) -> String {
+pub(super) fn token(seed: u64) -> String {
     noise(seed, 12).iter().map(|byte| char::from(b'a' + byte % 26)).collect()
 }
 
 /// The positions of the needles that occur in any file below a directory.
-fn search(dir: &Path, needles: &[&[u8]]) -> BTreeSet<usize> {
+pub(super) fn search(dir: &Path, needles: &[&[u8]]) -> BTreeSet<usize> {
     let mut found = BTreeSet::new();
     // A running server may delete files during the search.
     for path in std::fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path()) {

@@ -56,7 +56,7 @@ fn a_query_is_ordered_and_sees_the_writes_of_its_transaction() {
 }
 
 #[test]
-fn a_write_may_depend_on_a_query_only_if_a_unique_index_rules_out_phantoms() {
+fn a_write_may_depend_on_any_query() {
     let ground = Ground::new();
     let peer = club(&ground);
     let find = |index, is, after| {
@@ -64,8 +64,8 @@ fn a_write_may_depend_on_a_query_only_if_a_unique_index_rules_out_phantoms() {
     };
     assert_eq!(ok(find("mail", json!("a"), json!({"x": {}}))), "a");
     assert_eq!(ok(find("mail", json!("new"), json!({"x": {"mail": "new"}}))), "");
-    problem_saying(&find("mail", json!("none"), json!({"y": {"mail": "y"}})), 500, "app-failed", "phantoms");
-    problem_saying(&find("age", json!(30), json!({"y": {}})), 500, "app-failed", "phantoms");
+    assert_eq!(ok(find("mail", json!("none"), json!({"y": {"mail": "y"}}))), "");
+    assert_eq!(ok(find("age", json!(30), json!({"y": {}}))), "a");
 
     let client = |target| (0..10).for_each(|_| assert_eq!(post(&peer, target, json!("b")).status, 204));
     std::thread::scope(|scope| {
@@ -74,13 +74,6 @@ fn a_write_may_depend_on_a_query_only_if_a_unique_index_rules_out_phantoms() {
         }
     });
     assert_eq!(ok(peer.get("/t/b"))["age"], 50);
-}
-
-/// An external worker's attempt, which a test drives one report at a time.
-fn take_call(peer: &Peer) -> impl Fn(Value) -> Reply + use<> {
-    let call = admin(peer, "POST", "/admin/work/w", "").said("call").to_owned();
-    let addr = peer.server.admin.clone();
-    move |report| ask(&addr, "POST", "/admin/work/w", &[("Call", &call)], report.to_string().as_bytes())
 }
 
 #[test]

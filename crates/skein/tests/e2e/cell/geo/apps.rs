@@ -13,9 +13,11 @@ export function credit(key, db) { return add(db, "orders", key) }
 export function parent(key, db) { db.emit("credit", key) }
 export function mixed(_, db) { add(db, "notes", "mixed"); add(db, "orders", "mixed"); db.emit("credit", "sibling") }
 export function picky(_, db) {
-  if (add(db, "orders", "picky") > 1) throw refuse(409, "credited twice")
-  add(db, "notes", "picky")
+  add(db, "orders", "picky")
+  db.create("notes", "picky", 1)
 }
+export function receipt(_, db) { db.put("notes", "receipt", add(db, "orders", "receipt")) }
+export function lottery(_, db) { db.emit("parent", crypto.randomUUID()) }
 export function hear({ key }, db) { if (key != "picky") add(db, "orders", `heard ${key}`) }
 export function hearAll(changes, db) { changes.forEach(({ key }) => key == "picky" || add(db, "orders", `listed ${key}`)) }
 export async function saga(_, flow) {
@@ -36,14 +38,14 @@ fn call(world: &World, cell: &str, target: &str, headers: &[(&str, &str)], data:
     http(&world.server(cell).http, "POST", &format!("/bank@{target}"), headers, &data.to_string())
 }
 
-/// Waits until all events have been handled, and checks that none has failed.
-fn drain(world: &World, cell: &str) {
+/// Waits until all events have been handled, and returns the dead letters.
+fn drain(world: &World, cell: &str) -> Vec<Value> {
     let list = |what: &str| {
         let words = ["app", what, "bank", "--json", "--url", &world.server(cell).admin];
         serde_json::from_slice::<Value>(&run(&words).stdout).unwrap()
     };
     eventually("the events have been handled", || list("events") == json!([]));
-    assert_eq!(list("dead-letters"), json!([]));
+    list("dead-letters").as_array().unwrap().clone()
 }
 
 #[test]
@@ -52,7 +54,7 @@ fn events_steps_and_calls_take_effect_once_after_a_failover_and_a_restore() {
     world.join();
     // Without a worker, the events wait.
     let manifest = json!({"workflows": ["saga"], "on": {
-        "credit": [], "parent": [], "mixed": [], "picky": [], "saga": [],
+        "credit": [], "parent": [], "mixed": [], "picky": [], "saga": [], "receipt": [], "lottery": [],
         "hear": "table notes", "hearAll": "table notes batch 9",
     }});
     admin(&world, "ams", "PUT", "/admin/apps/bank", &manifest.to_string());
@@ -64,7 +66,7 @@ fn events_steps_and_calls_take_effect_once_after_a_failover_and_a_restore() {
     for (target, data) in [("credit", "event"), ("credit?in=1ms", "delayed"), ("parent", "child")] {
         queue(target, data);
     }
-    let [_, _, saga] = ["mixed", "picky", "saga"].map(|target| queue(target, ""));
+    let [.., saga] = ["mixed", "picky", "receipt", "lottery", "saga"].map(|target| queue(target, ""));
     for key in ["a", "b"] {
         put(&world.server("ams").http, &format!("/notes/{key}"), "1");
     }
@@ -81,11 +83,11 @@ fn events_steps_and_calls_take_effect_once_after_a_failover_and_a_restore() {
         assert_eq!([&own.body[..], &child.body[..]], ["1", "1"], "in {cell}");
     };
     retry(&world, "ams");
-    drain(&world, "ams");
+    assert_eq!(drain(&world, "ams").len(), 0);
     world.become_equal();
     let expected: BTreeMap<String, String> = world.rows("osl", "orders");
     assert!(expected.iter().all(|(key, sum)| sum == if key == "steps" { "2" } else { "1" }), "{expected:?}");
-    assert_eq!(expected.len(), 18, "{expected:?}");
+    assert_eq!(expected.len(), 22, "{expected:?}");
 
     world.kill("ams");
     ended(0, &world.group("osl", &["failover", "shop", "--to", "osl", "--lost", "ams", "--yes"]));
@@ -97,14 +99,24 @@ fn events_steps_and_calls_take_effect_once_after_a_failover_and_a_restore() {
     world.join();
     ended(0, &world.group("osl", &["switchover", "shop", "--to", "ams"]));
     admin(&world, "ams", "PUT", "/admin/apps/bank", BANK);
+    put(&world.server("ams").http, "/notes/picky", "7");
     admin(&world, "ams", "POST", "/admin/apps/bank/resume", "");
     retry(&world, "ams");
-    drain(&world, "ams");
+    let [second_winner] = &drain(&world, "ams")[..] else { panic!("only the lottery has another result") };
+    assert!(second_winner["error"].as_str().unwrap().contains("other events"), "{second_winner}");
     assert_eq!(world.rows("ams", "orders"), expected);
     assert_eq!(http(&world.server("ams").http, "GET", &saga, &[], "").body, "[1,2,1]");
     let notes =
         Vec::from_iter(world.rows("ams", "notes").into_iter().map(|(key, sum)| format!("{key} {sum}")));
-    assert_eq!(notes, ["a 1", "b 1", "mixed 1", "step 1"], "the writes that the restore has undone");
+    assert_eq!(
+        notes,
+        ["a 1", "b 1", "mixed 1", "picky 7", "receipt 1", "step 1"],
+        "the writes that the restore has undone"
+    );
+
+    let id = second_winner["id"].as_str().unwrap();
+    ended(0, &run(&["app", "dead-letters", "bank", "--retry", id, "--url", &world.server("ams").admin]));
+    assert_eq!((drain(&world, "ams").len(), world.rows("ams", "orders").len()), (0, 23));
 }
 
 #[test]

@@ -43,7 +43,7 @@ def test_requests_go_to_the_leader_of_their_row(three, monkeypatch):
 def test_a_bank_keeps_its_sum_while_peers_are_killed(three):
     seed = random.getrandbits(32)
     print("seed", seed)
-    rng, stop = random.Random(seed), threading.Event()
+    rng, stop, written = random.Random(seed), threading.Event(), []
     contacts = [peer.http for peer in three]
     db = skeindb.connect(contacts, timeout=60)
     batch = skeindb.Batch()
@@ -73,6 +73,7 @@ def test_a_bank_keeps_its_sum_while_peers_are_killed(three):
                 counts[type(error).__name__] += 1
                 continue
             counts["written"] += 1
+            written.append(worker)
             moved.update({giver: -amount, taker: amount})
         client.close()
         return moved, counts
@@ -82,7 +83,7 @@ def test_a_bank_keeps_its_sum_while_peers_are_killed(three):
         workers = [pool.submit(asyncio.run, work(worker)) for worker in range(8)]
         counts, balances = Counter(), Counter({str(number): 100 for number in range(100)})
         try:
-            while time.monotonic() < end or counts["kills"] < 2:
+            while time.monotonic() < end or counts["kills"] < (2 if 50 < len(written) else 30):
                 time.sleep(rng.uniform(0.5, 1.5))
                 peer = rng.choice(three)
                 peer.kill()

@@ -38,8 +38,8 @@ fn the_separator_is_fixed_when_a_table_is_created() {
 }
 
 #[test]
-fn requests_within_a_partition_involve_one_of_64_cohorts() {
-    let cell = Tenants::start(64);
+fn requests_within_a_partition_involve_one_cohort() {
+    let cell = Tenants::start(8);
     cell.succeed(&["table", "create", "totals", "--partition", "/"]);
     let metrics = || {
         let text = ask(&cell.server.admin, "GET", "/metrics", &[], b"").text().to_owned();

@@ -82,7 +82,8 @@ export function open(visit) {
   /** Stops a search that a newer load has superseded. */
   let searching = new AbortController();
   let isSearching = false;
-  /** The last deletion by prefix. @type {{prefix: string, rows: number | null, before: number} | undefined} */
+  /** The last deletion by prefix.
+   * @type {{prefix: string, rows: number | null, before: number} | undefined} */
   let deleted;
   const writers = otherWriters(visit);
   // Each write would repeat the whole search.

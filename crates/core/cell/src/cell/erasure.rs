@@ -10,6 +10,7 @@ use skein_cohort::RequestError;
 use skein_model::erasure::{ERASURES_HASH, ErasedHistory, Erasure, ErasureId, ErasureStatus};
 use skein_model::system_tables::{ERASURE_PROGRESS, ERASURES};
 use skein_model::{CellVersion, KeyRange, Pick, RowOp, Slice, TableId, TxClock, locked};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use tokio::time::Instant;
 
@@ -78,12 +79,8 @@ impl Cell {
         deadline: Instant,
     ) -> BoxFuture<'_, Result<Vec<Erasure>, RequestError>> {
         Box::pin(async move {
-            let request = ScanRequest {
-                window: ScanWindow { pick: Pick::Latest, since, until: None },
-                slice: Slice::around(ERASURES_HASH),
-                keys_only: false,
-                ..ScanRequest::keys(ERASURES, Bytes::new(), None)
-            };
+            let window = ScanWindow { pick: Pick::Latest, since, until: None };
+            let request = ScanRequest { window, ..all_rows(ERASURES) };
             let mut rows = self.scan(request, deadline).await?.collect().await?;
             rows.sort_by_key(|row| row.time);
             let decoded = rows.iter().map(|row| Erasure::decode(row.time, row.value.as_ref()?));
@@ -122,8 +119,25 @@ impl Cell {
                         .ok_or_else(malformed);
                 }
             }
-            // The record comes from a backup, so the rows were never restored.
-            Ok(Some(ErasureStatus { is_scrubbed: true, is_done: true, ..ErasureStatus::default() }))
+            Ok(Some(restored_status()))
+        })
+    }
+
+    /// All erasures with their progress, oldest first.
+    pub fn erasures_with_status(
+        &self,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<Vec<(Erasure, ErasureStatus)>, RequestError>> {
+        Box::pin(async move {
+            let erasures = self.erasures(deadline).await?;
+            let rows = self.scan(all_rows(ERASURE_PROGRESS), deadline).await?.collect().await?;
+            let statuses = rows.iter().filter_map(|row| ErasureStatus::decode(&row.key, row.value.as_ref()?));
+            let mut statuses = BTreeMap::from_iter(statuses);
+            let with_status = |erasure: Erasure| {
+                let status = statuses.remove(&erasure.id).unwrap_or_else(restored_status);
+                (erasure, status)
+            };
+            Ok(erasures.into_iter().map(with_status).collect())
         })
     }
 
@@ -146,6 +160,17 @@ impl Cell {
         });
         self.start_job(Erase::default());
     }
+}
+
+/// A scan of one of the two tables of erasures.
+fn all_rows(table: TableId) -> ScanRequest {
+    let keys = ScanRequest::keys(table, Bytes::new(), None);
+    ScanRequest { slice: Slice::around(ERASURES_HASH), keys_only: false, ..keys }
+}
+
+/// The status of a record that has none. It comes from a backup, whose rows were not restored.
+fn restored_status() -> ErasureStatus {
+    ErasureStatus { is_scrubbed: true, is_done: true, ..ErasureStatus::default() }
 }
 
 fn malformed() -> RequestError {

@@ -1,5 +1,5 @@
-//! Completes [erasures](skein_model::erasure): runs the erasers of all features, and then asks every
-//! peer to scrub its disks until each has done so.
+//! Completes [erasures](skein_model::erasure): runs the erasers of all features, and then asks
+//! every peer to scrub its disks until each has done so.
 //!
 //! Only the status of an erasure is stored. All steps are idempotent, so a new leader repeats them.
 

@@ -360,8 +360,7 @@ impl<'a> ScanChunk<'a> {
         let granted = self.examined_max.saturating_sub(self.examined).max(2 * RUN_MIN);
         let mut budget = granted;
         let rest = rows.explore_gap(self.spec, &self.removals, keys, &mut budget);
-        // The entry that ends the run is examined again.
-        self.examined += (granted - budget).saturating_sub(1);
+        self.examined += granted - budget;
         rest
     }
 

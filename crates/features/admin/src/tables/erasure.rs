@@ -50,7 +50,9 @@ pub(crate) async fn post(view: &View<'_>, query: Option<&str>) -> HttpResult {
 pub(crate) async fn get(view: &View<'_>, id: &str) -> HttpResult {
     let unknown = || Problem::new(Kind::NotFound, format!("There is no erasure {}.", clip(id)));
     let erasure = view.cell()?.erasure(id.parse().map_err(|_| unknown())?, view.deadline()).await?;
-    json_response(&with_status(view, &erasure.ok_or_else(unknown)?).await?)
+    let erasure = erasure.ok_or_else(unknown)?;
+    let status = view.cell()?.erasure_status(erasure.id, view.deadline()).await?;
+    json_response(&body(view, &erasure, status.ok_or_else(unknown)?))
 }
 
 /// Returns all erasures, oldest first.
@@ -68,16 +70,8 @@ pub(crate) async fn changes(view: &View<'_>) -> HttpResult<Vec<ChangeBody>> {
 }
 
 async fn all(view: &View<'_>) -> HttpResult<Vec<ErasureBody>> {
-    let mut bodies = Vec::new();
-    for erasure in view.cell()?.erasures(view.deadline()).await? {
-        bodies.push(with_status(view, &erasure).await?);
-    }
-    Ok(bodies)
-}
-
-async fn with_status(view: &View<'_>, erasure: &Erasure) -> HttpResult<ErasureBody> {
-    let status = view.cell()?.erasure_status(erasure.id, view.deadline()).await?;
-    Ok(body(view, erasure, status.unwrap_or_default()))
+    let erasures = view.cell()?.erasures_with_status(view.deadline()).await?;
+    Ok(erasures.into_iter().map(|(erasure, status)| body(view, &erasure, status)).collect())
 }
 
 fn body(view: &View<'_>, erasure: &Erasure, status: ErasureStatus) -> ErasureBody {

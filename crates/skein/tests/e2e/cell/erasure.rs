@@ -48,6 +48,7 @@ fn keys(peer: &Peer, query: &str) -> Vec<String> {
 }
 
 #[test]
+#[ignore = "takes ten seconds or more; .ci/run includes it"]
 fn erased_rows_leave_every_peer_including_one_that_was_down() {
     let ground = Ground::new();
     let mut peers = start_all(&HOSTS, |host, hail| ground.start_with(host, hail, &FLAGS));

@@ -45,6 +45,7 @@ fn needed(path: &str, method: &str) -> Option<&'static [&'static str]> {
         | "/admin/tables/{table}/restore"
         | "/admin/tables/{table}/purge"
         | "/admin/tables/{table}/reclaim" => &["schema"],
+        "/admin/erasures" | "/admin/erasures/{erasure}" => &["schema"],
         "/admin/access" | "/admin/access/tokens" | "/admin/audit" => &["access"],
         "/flock/groups/{group}/link" => &["copy shop"],
         "/admin/groups/{group}" | "/admin/groups/{group}/plan" if !reads => &["access"],
@@ -100,6 +101,7 @@ fn every_route_and_method_asks_for_its_right_and_no_other_opens_it() {
                 let target = target.replace("{key}", "a").replace("{catalogKey}", "a").replace("{fact}", "a");
                 let target =
                     target.replace("{app}", "shop").replace("{handler}", "a").replace("{category}", "a");
+                let target = target.replace("{erasure}", "a");
                 // Address the table by ID, because earlier requests on the admin port drop
                 // `orders`.
                 let target = if ["/table/{table}", "/flock/latest/{table}"].contains(&path.as_str()) {

@@ -58,6 +58,8 @@ const ADMIN: &[(&str, &str)] = &[
     ("/admin/backups", "GET HEAD POST DELETE"),
     ("/admin/backup-schedule", "GET HEAD PUT"),
     ("/admin/tables/{table}/reclaim", "GET HEAD POST"),
+    ("/admin/erasures", "GET HEAD POST"),
+    ("/admin/erasures/{erasure}", "GET HEAD"),
     ("/admin/status", "GET HEAD"),
     ("/admin/stats", "GET HEAD"),
     ("/admin/stats/{category}", "PUT DELETE"),
@@ -125,6 +127,7 @@ fn example(table: &Table, path: &str) -> String {
         .replace("{fact}", "k")
         .replace("{category}", "k")
         .replace("{group}", "g")
+        .replace("{erasure}", "e")
         .replace("{app}", "a")
         .replace("{handler}", "h")
         .replace("{catalogKey}", "k")
@@ -196,7 +199,7 @@ fn every_method_that_is_listed_is_served_and_no_other() {
                         table.solo.admin("PUT", &format!("/admin/tables/{}", table.name()), &[], &id);
                     }
                     if methods.contains(&method) {
-                        // This cell has no replication groups or apps, so those routes return 404.
+                        // This cell has no groups, erasures or apps, so those routes return 404.
                         // For HEAD, there is no body in which to check the problem type.
                         let lacks = |paths: &[&str], problem| {
                             paths.iter().any(|it| path.starts_with(it))
@@ -204,6 +207,7 @@ fn every_method_that_is_listed_is_served_and_no_other() {
                                 && (method == "HEAD" || reply.text().contains(problem))
                         };
                         let is_served = lacks(&["/admin/groups/g"], "group-not-found")
+                            || lacks(&["/admin/erasures/e"], "no erasure")
                             || lacks(&["/a@", "/admin/apps/a", "/admin/work/a"], "app-not-found")
                             || !matches!(reply.status, 404 | 405 | 500..);
                         assert!(is_served, "{method} {path}: {reply:?}");

@@ -276,6 +276,12 @@ impl Model {
         }
     }
 
+    /// Removes rows from the present and from the past.
+    pub fn erase(&mut self, is_erased: impl Fn(&Key) -> bool) {
+        let past = self.history.values_mut().flatten().map(|(_, rows)| rows);
+        past.chain([&mut self.rows]).for_each(|rows| rows.retain(|key, _| !is_erased(key)));
+    }
+
     pub fn clear(&mut self, table: Table) {
         self.rows.retain(|key, _| key.0 != table);
     }

@@ -134,6 +134,7 @@ impl Run {
             Step::Get(key) => vec![key.0],
             Step::ReadPast(table, _)
             | Step::DeleteRange(table, ..)
+            | Step::Erase { table, .. }
             | Step::Hold(table, ..)
             | Step::Rewind(table, _)
             | Step::Watch(table) => vec![*table],
@@ -158,6 +159,7 @@ impl Run {
                     .unwrap();
             }
             Step::DeleteRange(_, from, to) => self.delete_range(table, *from..*to),
+            Step::Erase { keys: (from, to), waits, .. } => self.erase(table, *from..*to, *waits),
             Step::Rewind(_, back) => self.rewind(table, *back),
             Step::Watch(_) => self.watch(table),
             Step::Triggers => self.triggers(),
@@ -442,6 +444,28 @@ impl Run {
         let live = self.model.live(table, reply.number("read-txclock")).filter(|(key, _)| is_in(key));
         assert_eq!(reply.json()["rows"], live.count(), "{reply:?}");
         self.model.rows.retain(|key, _| !is_in(key));
+    }
+
+    fn erase(&mut self, table: Table, keys: std::ops::Range<u8>, waits: bool) {
+        let is_in = |key: &Key| key.0 == table && keys.contains(&key.1);
+        self.cover("erasure", is_in);
+        let name = self.cells.name(table);
+        let target = format!("/admin/erasures?tables={name}&key=k{}&end=k{}", keys.start, keys.end);
+        let reply =
+            within(|| Some(self.cells.admin("POST", &target, "")).filter(|reply| reply.status != 503));
+        if table == Table::Cache {
+            return assert_eq!(reply.status, 400, "{reply:?}");
+        }
+        assert_eq!(reply.status, 202, "{reply:?}");
+        self.model.erase(is_in);
+        // A watch cannot resume from before an erasure, so it begins again.
+        self.watched.remove(&table);
+        if waits {
+            let status = format!("/admin/erasures/{}", reply.json()["id"].as_str().unwrap());
+            within(|| (self.cells.admin("GET", &status, "").json()["done"] == true).then_some(()));
+        }
+        let history = format!("/{name}?pick=between&since=0&key=k{}&end=k{}", keys.start, keys.end);
+        assert_eq!(self.cells.get(&history).json(), json!([]));
     }
 
     fn rewind(&mut self, table: Table, back: usize) {

@@ -20,6 +20,12 @@ pub enum Step {
     ReadPast(Table, usize),
     /// Deletes a half-open key range.
     DeleteRange(Table, u8, u8),
+    /// Erases a half-open key range, and may wait until the rows have left the disks.
+    Erase {
+        table: Table,
+        keys: (u8, u8),
+        waits: bool,
+    },
     /// A batch that deletes a half-open key range in the table of a write, and then writes.
     Replace(u8, u8, Op),
     /// Holds a half-open key range, or the rows with a tag, as they were this many scans ago.
@@ -123,7 +129,8 @@ impl Dice {
             },
             760..810 => Step::BatchRead(vec![other, self.key(Table::Brief)]),
             810..850 => Step::ReadPast(on_disk, back),
-            850..870 => Step::DeleteRange(table, key.1, key.1 + 1 + other.1 / 2),
+            850..856 => Step::Erase { table, keys: (key.1, key.1 + 1 + other.1 / 2), waits: back < 5 },
+            856..870 => Step::DeleteRange(table, key.1, key.1 + 1 + other.1 / 2),
             870..910 => Step::Rewind(table, back),
             910..930 => Step::Watch(table),
             930..938 => Step::Triggers,
@@ -181,6 +188,14 @@ pub fn tour() -> Vec<Step> {
             steps.extend([step, Step::Rewind(table, 1)]);
         }
     }
+    steps.extend([Step::Erase { table: Docs, keys: (0, KEYS), waits: true }, Step::Rewind(Docs, 1)]);
+    steps.extend(small(Cache).into_iter().chain([Step::Erase {
+        table: Cache,
+        keys: (0, KEYS),
+        waits: false,
+    }]));
+    steps.extend([Step::Erase { table: Shared, keys: (0, 2), waits: false }, Step::ReadPast(Shared, 1)]);
+    steps.extend([Step::Replicate, Step::BackUpAndRestore]);
     steps
 }
 

@@ -173,7 +173,8 @@ pub fn open(
             }
         };
     }
-    Ok(Box::new(csv::Csv::open(text, layout, types, options, observed)?))
+    let is_named_tsv = has_extension(name, &["tsv", "tab"]);
+    Ok(Box::new(csv::Csv::open(text, layout, types, is_named_tsv, options, observed)?))
 }
 
 /// Whether every row of a file is just the content of a JSON line or of an RFC 4180 record. Skein

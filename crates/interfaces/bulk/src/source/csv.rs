@@ -33,6 +33,8 @@ pub struct Csv {
     is_transcoded: bool,
     /// Whether the user has yet to say if the file is in PostgreSQL's text format.
     could_be_postgres: bool,
+    /// Whether the file's extension says that it is TSV.
+    is_named_tsv: bool,
     /// Whether `--null` says what an empty value means.
     is_null_named: bool,
     /// Whether the user has yet to say or be told what happens to spaces around values.
@@ -46,6 +48,7 @@ impl Csv {
         text: Peekable,
         layout: Layout,
         types: ColumnTypes,
+        is_named_tsv: bool,
         options: &ReadOptions,
         observed: &Arc<Observations>,
     ) -> io::Result<Csv> {
@@ -69,6 +72,7 @@ impl Csv {
             observed: observed.clone(),
             is_transcoded: options.encoding.as_ref().is_some_and(|name| name != "UTF-8"),
             could_be_postgres: dialect.delimiter == b'\t' && !dialect.is_postgres && options.format.is_none(),
+            is_named_tsv,
             is_null_named: options.null.is_some(),
             reports_spaces: options.spaces.is_none() && !dialect.is_postgres,
             totals_line: None,
@@ -184,8 +188,9 @@ impl Csv {
         };
         let layout = &self.layout;
         // psql's text has no title and no quotes in its header, and `\copy` ends lines with LF.
-        let is_from_spreadsheet =
-            layout.is_header_quoted || layout.has_title || layout.is_from_windows && layout.header_line != 0;
+        let is_from_spreadsheet = layout.is_header_quoted
+            || layout.has_title
+            || (layout.is_from_windows || self.is_named_tsv) && layout.header_line != 0;
         let doubt = |(at, cell): (usize, Cell<'_>)| {
             let text = || clip(&String::from_utf8_lossy(cell.bytes));
             if cell.is_quoted {

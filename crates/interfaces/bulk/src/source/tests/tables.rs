@@ -207,7 +207,7 @@ fn text_that_psql_could_have_written_needs_a_format() {
         assert_stops("-", flags, text, &["--format postgres"]);
     }
     for text in ["7\t\"quoted\"\n", "7\t\"a\n8\tb\"\n", "7\t\"a, b\"\n", "7\t\n"] {
-        assert_stops("a.tsv", "--key id", format!("id\ta\n{text}"), &["--format postgres", "--format tsv"]);
+        assert_stops("a.txt", "--key id", format!("id\ta\n{text}"), &["--format postgres", "--format tsv"]);
     }
     assert_eq!(
         values("-", &format!("{flags} --format postgres"), "7\t\"q\"\n8\t\n"),
@@ -216,6 +216,8 @@ fn text_that_psql_could_have_written_needs_a_format() {
     for text in ["id\ta\r\n7\t\"a, b\"\r\n8\t\r\n", "\"id\"\t\"a\"\n7\t\"a\"\n8\t\n"] {
         assert_eq!(values("-", "--key id", text).len(), 2);
     }
+    let named = values("a.tsv", "--key id", "id\ta\n7\t\n8\t\"a, b\"\n");
+    assert_eq!(named, [r#"{"id":"7","a":null}"#, r#"{"id":"8","a":"a, b"}"#]);
     assert_eq!(values("-", "--key id --numbers", "id\ta\nk\t\nl\t5\n")[0], r#"{"id":"k","a":null}"#);
 }
 

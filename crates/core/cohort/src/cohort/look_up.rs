@@ -38,8 +38,8 @@ const COPY_PARTS: usize = 1024;
 /// The number of index rows and events that a transaction may add without a reservation.
 const ADDED_ROWS_FREE: usize = 16;
 /// How far ahead a hold searches for rows that expire. If the transaction's timestamp turns out to
-/// be later, the lookup or the attempt is repeated with twice the margin. A multi-cohort transaction
-/// starts with a wider margin, because its timestamp is chosen later.
+/// be later, the lookup or the attempt is repeated with twice the margin. A multi-cohort
+/// transaction starts with a wider margin, because its timestamp is chosen later.
 const EXPIRY_MARGIN_MICROS: u64 = 50_000;
 /// The smallest request memory for which a pool is sized, in bytes.
 const REQUEST_BYTES_MIN: usize = 64 << 20;

@@ -35,9 +35,10 @@
 //! Geo-Distributed SQL Database", SIGMOD 2020). It differs in its use of owners, attempts without
 //! client timestamps, and participant records.
 //!
-//! **No lock keeps a value from expiring.** A participant that has seen a value with a TTL therefore
-//! gives the attempt a *deadline*. If the latest timestamp is not before the earliest deadline, the
-//! attempt cannot commit, and counts as rejected. The next attempt checks the rows again.
+//! **No lock keeps a value from expiring.** A participant that has seen a value with a TTL
+//! therefore gives the attempt a *deadline*. If the latest timestamp is not before the earliest
+//! deadline, the attempt cannot commit, and counts as rejected. The next attempt checks the rows
+//! again.
 //!
 //! **Each coordinator's plan assumes a particular row-to-cohort assignment**, called a *division*.
 //! Resharding creates a new division. Two coordinators of the same transaction may use different

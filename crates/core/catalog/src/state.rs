@@ -225,6 +225,12 @@ impl CatalogState {
         }
     }
 
+    /// The parts of an admitted operation, if it has to be divided. See [`GeoState::split`].
+    #[inline]
+    pub fn split(&self, op: &skein_model::RowOp) -> Option<Vec<skein_model::RowOp>> {
+        self.geo.split(op)
+    }
+
     /// Increases whenever a request that was checked against the previous catalog may no longer be
     /// permitted, or may name another table.
     pub fn authority_version(&self) -> u64 {

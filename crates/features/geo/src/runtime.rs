@@ -295,8 +295,8 @@ impl Geo {
         Ok(self.scan(ScanRequest::keys(GEO_PROGRESS, Bytes::new(), None), step_deadline()).await?.until())
     }
 
-    /// Like [`Geo::commit`], but for versions from a response of the cell `source` with this `state`.
-    /// Fetches their chunks first.
+    /// Like [`Geo::commit`], but for versions from a response of the cell `source` with this
+    /// `state`. Fetches their chunks first.
     async fn commit_copies(
         &self,
         group: &GeoGroup,

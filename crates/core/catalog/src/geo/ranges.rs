@@ -2,7 +2,6 @@
 
 use super::group::{GeoGroup, GeoRange};
 use super::state::GeoState;
-use crate::state::CatalogState;
 use skein_model::{KeyRange, Origin, RangeOp, RowOp, TableId};
 use std::sync::Arc;
 
@@ -20,9 +19,7 @@ impl GeoState {
         let ranges = self.groups.values().flat_map(|group| group.ranges.iter().map(move |it| (group, it)));
         ranges.filter(move |(_, range)| range.share.table == table)
     }
-}
 
-impl CatalogState {
     /// Splits an admitted range operation that changes both replicated and other rows. Only the
     /// replicated parts keep its origin, because a tombstone with an origin would delete the row in
     /// other cells if it joined a group later. Returns `None` for any other operation.
@@ -30,7 +27,7 @@ impl CatalogState {
     pub fn split(&self, op: &RowOp) -> Option<Vec<RowOp>> {
         let is_local = op.origin.is_some() && Origin::is_local(op.origin);
         let range = is_local.then(|| op.range()).flatten().filter(|it| it.action.changes_rows())?;
-        let replicated = self.geo.ranges_of(range.table).map(|(_, it)| it.share.keys.clone());
+        let replicated = self.ranges_of(range.table).map(|(_, it)| it.share.keys.clone());
         let parts = partition(&range.keys, replicated);
         let part = |(keys, is_replicated): (KeyRange, bool)| RowOp {
             key: RangeOp { keys, ..range.clone() }.key(),

@@ -10,16 +10,21 @@ use crate::rules::messages::{Copied, Interval, Paging, Remainder, SiteChanges, S
 use bytes::Bytes;
 use skein_catalog::geo::group::GeoGroup;
 use skein_cell::step_deadline;
-use skein_cohort::RequestError;
+use skein_cohort::{Cohort, RequestError};
 use skein_model::key_range::after_prefix;
 use skein_model::ranges::{BOUND_BYTES_MAX, StagedWrite, StagingId};
 use skein_model::{KeyRange, Origin, RangeAction, RangeOp, RowOp, SiteId, TableId, TxClock, WriteOp};
+use skein_storage::blocking_if_large;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tokio::time::Instant;
 
 /// A staging that is older than this starts again, because its writes could expire.
 const RESUMED_WITHIN: Duration = Duration::from_secs(StagingId::KEPT.seconds as u64 / 4);
+/// The size of an index row in a log entry, apart from its keys.
+const INDEX_ROW_BYTES: usize = 40;
+/// A row of this size, with its index rows, fits in any log entry.
+const SMALL_ROW_BYTES: usize = 64 << 10;
 
 /// What a staging is valid for.
 #[derive(PartialEq, Eq)]
@@ -106,7 +111,7 @@ impl GeoLink<'_> {
             self.stage_page(group, transaction, from).await?;
         }
         for position in transaction.bounds.keys() {
-            // A staged write cannot fail if its row has lost a later tombstone, so check beforehand.
+            // A staged write cannot fail, so check now that no later tombstone has been discarded.
             let table = group.ranges[*position].share.table;
             let oldest = cell.oldest_readable(table, TxClock(1), step_deadline()).await?;
             if time <= oldest {
@@ -123,6 +128,33 @@ impl GeoLink<'_> {
         // After a failure, the staging may be used again: the watermarks let it commit only once.
         self.apply(group, origin.site, state, progress, (changes, transaction.applications(group))).await?;
         *staged = None;
+        Ok(())
+    }
+
+    /// Rejects a row that this cell cannot index, because a staged write can no longer fail.
+    fn check_indexable(&self, row: &Copied) -> Result<(), GeoError> {
+        let schema = self.cell.schema();
+        let mut bytes = row.bytes();
+        for (name, index) in schema.indexes(row.table).filter(|_| row.value.is_some()) {
+            let index_keys = blocking_if_large(row.bytes(), || index.index_keys(row.value.as_ref()));
+            bytes += index_keys
+                .iter()
+                .flatten()
+                .map(|it| it.len() + row.key.len() + INDEX_ROW_BYTES)
+                .sum::<usize>();
+            // The other half of a log entry is for the removal of the old index rows.
+            let fits = |(_, cohort): &(_, Cohort)| bytes <= cohort.entry_bytes_max() / 2;
+            let is_large = SMALL_ROW_BYTES < bytes;
+            if index_keys.is_none() || is_large && !self.cell.monitor().replicas().iter().all(fits) {
+                let key = row.key[..row.key.len().min(100)].escape_ascii();
+                let why = format!(
+                    "row \"{key}\" of table {} has too many elements for this cell's index {name}; remove \
+                     the index",
+                    row.table
+                );
+                return Err(GeoError::link(self.source, why));
+            }
+        }
         Ok(())
     }
 
@@ -161,6 +193,7 @@ impl GeoLink<'_> {
                 unstaged.push(row);
                 continue;
             }
+            self.check_indexable(&row)?;
             bytes += row.bytes();
             let op = row.into_op(group.fence, origin.time).map_err(|why| GeoError::link(self.source, why))?;
             let RowOp { table, key, op, ttl, .. } = op;

@@ -221,7 +221,8 @@ impl GeoLink<'_> {
         let LinkReply { mut state, answer, .. } = reply?;
         let lacking = self.cell.compare_erasures(group, self.source, &mut state).await?;
         if lacking.iter().any(|erasure| erasure.concerns(&answer)) {
-            let why = "the remote cell still has rows that an erasure has removed here; see its link from this cell";
+            let why = "the remote cell still has rows that an erasure has removed here; see its link \
+                       from this cell";
             return Err(GeoError::link(self.source, why));
         }
         Ok((state, answer))

@@ -54,7 +54,7 @@ pub(super) struct GeoCut {
 enum Obstacle {
     /// A version in the range at this position is no longer retained.
     Discarded(usize),
-    /// The transaction with this origin timestamp is too large. It writes the range at the position.
+    /// The transaction with this origin timestamp is too large, and writes this range.
     Large(TxClock, usize),
 }
 

@@ -323,6 +323,6 @@ async fn restored_cells_that_have_filled_each_other_still_take_no_deleted_row() 
     isolate(&world, NYC);
     world.apply("1s").await;
     let ams = &world.cells[AMS];
-    eventually("ams is filled", async || ams.group("shop").unwrap().ranges.iter().all(|it| it.filled)).await;
+    eventually("the carts of ams are filled", async || ams.group("shop").unwrap().ranges[1].filled).await;
     ams_waits_until_nyc_is_emptied(world).await;
 }

@@ -4,6 +4,7 @@ use crate::ranges::deletion_times;
 use crate::world::{self, CARTS, LOG_SEGMENT_BYTES, ORDERS, World, eventually, json, rows, soon};
 use skein_cell::{Cell, RequestError};
 use skein_geo::Geo;
+use skein_model::limits::INDEX_KEYS_MAX;
 use skein_model::system_tables::DIVERGENT_WRITES;
 use skein_model::{KeyRange, RangeAction, RangeOp, RowOp, TableId, WriteOp};
 use skein_values::Values;
@@ -61,6 +62,23 @@ async fn a_range_deletion_whose_index_rows_exceed_a_log_entry_is_replicated_atom
     world.become_equal().await;
     let times = deletion_times(nyc).await;
     assert_eq!(times, vec![times[0]; written]);
+    world.close().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_row_that_the_replica_cannot_index_is_not_staged() {
+    let world = with_indexes(&[1, 1]).await;
+    let [ams, nyc] = [0, 1].map(|at| &world.cells[at]);
+    ams.admin().put_schema("table orders { id: 1; }; table carts { id: 2; };", None, soon()).await.unwrap();
+    world.join("7d").await;
+    let many = RowOp { key: "many".into(), ..tagged(ORDERS, 0, INDEX_KEYS_MAX + 1) };
+    world::write(ams, vec![tagged(ORDERS, 1, 1), many]).await.unwrap();
+    eventually("the link waits", async || {
+        let status = nyc.group_status("shop", soon()).await.unwrap();
+        status.links[0].waits.as_ref().is_some_and(|why| why.contains("index tags"))
+    })
+    .await;
+    assert_eq!(rows(nyc, ORDERS).await, []);
     world.close().await;
 }
 

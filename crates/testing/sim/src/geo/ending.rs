@@ -57,7 +57,11 @@ async fn remains(cell: Geo, region: usize) -> Result<Remains, GeoError> {
         versions => Some(versions?),
     };
     let conflicts = scan(&cell, CONFLICTS, Pick::Latest).await?.1.into_iter();
-    let conflicts = conflicts.filter_map(|row| Conflict::decode(&row.key, row.value?.bytes)).collect();
+    let conflicts = conflicts.filter_map(|row| Conflict::decode(&row.key, row.value?.bytes));
+    // As in a listing, a winner without a site was written here.
+    let with_site =
+        |it: Conflict| Conflict { winner: cell.home().origin(Some(it.winner), it.winner.time), ..it };
+    let conflicts = conflicts.map(with_site).collect();
     let mut divergent_writes = BTreeMap::new();
     for row in scan(&cell, DIVERGENT_WRITES, Pick::Latest).await?.1 {
         let mut key = &row.key[GROUP.len() + 1..];

@@ -1093,7 +1093,9 @@ class _Scheduler:
 
     def _send(self, request: _Request, *, overlaps: bool) -> None:
         try:
-            request.response = self._attempt.ask("fetch", request.question, overlap=overlaps or None)
+            request.response = self._attempt.ask(
+                "fetch", request.question, overlap=overlaps or None
+            )
         except Error as error:
             request.response = {"raised": error}
 

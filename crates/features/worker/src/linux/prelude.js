@@ -194,9 +194,10 @@ function send(members) {
 }
 
 /** Returns a successful response, or throws its error. */
-function succeeded(response, isBug) {
+function succeeded(response, isBug, stack) {
   if (response.error === undefined) return response
   const error = new Error(response.error)
+  if (stack !== undefined) error.stack = stack
   if (response.status !== undefined) error.status = response.status
   if (response.index !== undefined) error.index = response.index
   if (isBug) bugs.add(error)
@@ -615,10 +616,12 @@ class Flow {
         : `,${pack(body, named?.[1] ?? plain, encodeInRequest)}`
     }
     const response = send(`"fetch":{${members}},"overlap":true`)
+    // Capture the stack now, because a later error would have no location in the script.
+    const { stack } = new Error()
     await new Promise(resolve => run.step.requests.push({ response, resolve }))
     const ok = response.status >= 200 && response.status < 300
     if (!ok && !response.invalid) run.step.fetchFailed = true
-    succeeded(response, response.invalid)
+    succeeded(response, response.invalid, stack)
     const content = response.text ?? unpack(response)
     const fields = { status: response.status, ok, headers: response.headers, body: content }
     return Object.defineProperties(fields, RESPONSE)

@@ -346,7 +346,7 @@ impl View<'_> {
         self.restrict_conditions(&mut transaction);
         let _memory = has_ranges.then(|| self.reserve_for_ranges(&transaction)).transpose()?;
         if has_ranges {
-            hidden.extend(ranges::deletion_records(&transaction));
+            hidden.extend(BulkDeletion::records_of(&transaction));
         }
         if !hidden.is_empty() {
             // Apply the condition timestamp to each of the client's operations instead of to the

@@ -5,10 +5,7 @@ use crate::http::headers::clip;
 use crate::http::problem::{HttpResult, Problem};
 use skein_cell::Permit;
 use skein_model::access::{Action, TableRef};
-use skein_model::{
-    BulkDeletion, Expect, KeyRange, RangeAction, RangeOp, RowOp, Slice, TableId, Transaction, TxClock,
-};
-use std::collections::BTreeMap;
+use skein_model::{Expect, KeyRange, RangeAction, RangeOp, RowOp, Slice, TableId, Transaction, TxClock};
 
 impl View<'_> {
     /// Rejects a user who may not write every key in a range.
@@ -70,15 +67,4 @@ impl View<'_> {
         let name = schema.indexes(range.table).find(|(_, it)| it.rows == index).map_or("", |(name, _)| name);
         format!("result of the query by `{name}` on the {rows}")
     }
-}
-
-/// The records of a transaction's range deletions. They are in the transaction's own cohort, so
-/// they add no participant.
-pub(super) fn deletion_records(transaction: &Transaction) -> Vec<RowOp> {
-    let mut deleted = BTreeMap::<TableId, Vec<KeyRange>>::new();
-    for range in transaction.ops.iter().filter_map(RowOp::range).filter(|range| range.action.deletes()) {
-        deleted.entry(range.table).or_default().push(range.keys);
-    }
-    let record = |(table, ranges)| BulkDeletion::of(ranges).record_at(table, transaction.id.anchor());
-    deleted.into_iter().map(record).collect()
 }

@@ -14,12 +14,16 @@ const KEY_BYTES: usize = 16_000;
 
 async fn with_indexes(cohorts: &[usize]) -> World {
     let world = World::open(cohorts).await;
-    let schema = "table orders { id: 1; index: tags; }; table carts { id: 2; index: tags; };";
     for cell in &world.cells {
-        cell.admin().put_schema(schema, None, soon()).await.unwrap();
-        Values::new(Cell::clone(cell)).build_indexes().await.unwrap();
+        add_indexes(cell).await;
     }
     world
+}
+
+async fn add_indexes(cell: &Geo) {
+    let schema = "table orders { id: 1; index: tags; }; table carts { id: 2; index: tags; };";
+    cell.admin().put_schema(schema, None, soon()).await.unwrap();
+    Values::new(Cell::clone(cell)).build_indexes().await.unwrap();
 }
 
 /// A row with a long key, which each of its index rows repeats.
@@ -52,10 +56,9 @@ async fn a_backlog_whose_index_rows_exceed_a_log_entry_is_replicated() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_range_deletion_whose_index_rows_exceed_a_log_entry_is_replicated_atomically() {
-    let world = with_indexes(&[1, 1]).await;
+    let world = World::open(&[1, 1]).await;
     let [ams, nyc] = [0, 1].map(|at| &world.cells[at]);
-    // Only the replica needs the index.
-    ams.admin().put_schema("table orders { id: 1; }; table carts { id: 2; };", None, soon()).await.unwrap();
+    add_indexes(nyc).await;
     let written = write_tagged_rows(ams).await;
     world.join("7d").await;
     world::write(ams, vec![RangeOp::new(ORDERS, KeyRange::ALL, RangeAction::Delete).row_op()]).await.unwrap();
@@ -67,9 +70,9 @@ async fn a_range_deletion_whose_index_rows_exceed_a_log_entry_is_replicated_atom
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_row_that_the_replica_cannot_index_is_not_staged() {
-    let world = with_indexes(&[1, 1]).await;
+    let world = World::open(&[1, 1]).await;
     let [ams, nyc] = [0, 1].map(|at| &world.cells[at]);
-    ams.admin().put_schema("table orders { id: 1; }; table carts { id: 2; };", None, soon()).await.unwrap();
+    add_indexes(nyc).await;
     world.join("7d").await;
     let many = RowOp { key: "many".into(), ..tagged(ORDERS, 0, INDEX_KEYS_MAX + 1) };
     world::write(ams, vec![tagged(ORDERS, 1, 1), many]).await.unwrap();

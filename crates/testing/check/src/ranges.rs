@@ -3,7 +3,8 @@
 //!
 //! Every scan, index query and watch must agree with the model, so no range operation is visible in
 //! part. A read that a transaction holds must have the same result at the commit timestamp, so
-//! there are no *phantoms* (Eswaran et al., "The Notions of Consistency and Predicate Locks", 1976).
+//! there are no *phantoms* (Eswaran et al., "The Notions of Consistency and Predicate Locks",
+//! 1976).
 //!
 //! An erasure changes the past, so a reader may miss the versions that it erases. Only
 //! [`check_erased`] requires that they are gone.

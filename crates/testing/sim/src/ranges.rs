@@ -225,6 +225,8 @@ impl RangeSite {
             let status = progress.insist(shared, "the outcome of a transaction", &mut ask).await;
             self.settle(&id, if let TxStatus::Committed(time) = status { Some(time) } else { None });
         }
+        // A wrong result explains more than the timeout that it may cause below.
+        self.check_history();
         while let Some(what) =
             progress.insist(shared, "hidden rows", &mut async || Box::pin(self.leftovers()).await).await
         {
@@ -233,10 +235,14 @@ impl RangeSite {
         for table in TABLES {
             progress.insist(shared, "a table", &mut async || Box::pin(self.read_all(table)).await).await;
         }
-        if let Err(violation) = skein_check::ranges::check(&self.ledger.history.borrow()) {
-            return shared.break_with(violation.to_string());
-        }
+        self.check_history();
         progress.is_judged.set(true);
+    }
+
+    fn check_history(&self) {
+        if let Err(violation) = skein_check::ranges::check(&self.ledger.history.borrow()) {
+            self.shared.break_with(violation.to_string());
+        }
     }
 
     /// Records the rows of a table, and all of its history that is still retained.

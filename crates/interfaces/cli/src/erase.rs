@@ -96,7 +96,7 @@ pub async fn run(args: EraseArgs) -> Result<Exit, CliError> {
             what,
         )?
     } else {
-        if !args.yes && io::stdin().is_terminal() {
+        if !args.yes && (args.all || io::stdin().is_terminal()) {
             output::err(format_args!("This erases {rows} for ever, also from the history and the backups."));
             if !output::confirmed()? {
                 output::err("nothing changed");

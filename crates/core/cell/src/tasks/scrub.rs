@@ -101,6 +101,11 @@ impl ScrubDisks {
         if is_complete {
             return Ok(());
         }
+        if !peer.catalog_state().catalog_replicas().contains(&peer.me()) {
+            // A former catalog replica never applies the entry that removed it, so cannot purge it.
+            let log = peer.log.clone();
+            blocking(move || log.carry_through_scrub(RaftGroupId::CATALOG.0)).await??;
+        }
         for (_, cohort) in replicas {
             cohort.checkpoint().await?;
         }

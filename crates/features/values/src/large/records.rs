@@ -2,8 +2,8 @@
 //!
 //! ```text
 //! record   | 00 | upload u128 be | placement |                 -> UploadRecord
-//! session  | 01 | digest of its name | placement |             -> what the server keeps to resume
-//! it chunk     | 02 | upload u128 be | number u32 be | placement | -> its bytes
+//! session  | 01 | digest of its name | placement |             -> the state for resuming it
+//! chunk    | 02 | upload u128 be | number u32 be | placement | -> its bytes
 //! ```
 
 use bytes::Bytes;

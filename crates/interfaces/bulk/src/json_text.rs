@@ -2,12 +2,15 @@
 
 use jiff::SignedDuration;
 use jiff::civil::{DateTime, datetime};
+use jiff::fmt::temporal::Pieces;
 use serde::Deserialize;
 use serde::de::{Deserializer as _, IgnoredAny, MapAccess, Visitor};
 use serde_json::value::RawValue;
 use std::borrow::Cow;
 use std::fmt;
 use std::io::Write as _;
+
+const EPOCH: DateTime = datetime(1970, 1, 1, 0, 0, 0, 0);
 
 /// A JSON string, borrowed unless it has escapes.
 #[derive(Deserialize)]
@@ -95,9 +98,22 @@ pub fn push(out: &mut Vec<u8>, value: &(impl serde::Serialize + ?Sized)) {
 /// The date and time that is `nanos` nanoseconds after the start of 1970.
 pub fn date_time(nanos: i128) -> Result<DateTime, &'static str> {
     SignedDuration::try_from_nanos_i128(nanos)
-        .and_then(|since| datetime(1970, 1, 1, 0, 0, 0, 0).checked_add(since).ok())
+        .and_then(|since| EPOCH.checked_add(since).ok())
         .filter(|time| 1 <= time.year())
         .ok_or("a time outside the years 1 to 9999")
+}
+
+/// Parses a date and time with an offset, as nanoseconds after the start of 1970. The offset, or
+/// `UTC`, may follow a space. Unlike `jiff::Timestamp`, this covers the last day of 9999.
+pub fn parse_time(text: &str) -> Option<i128> {
+    let text: Cow<'_, str> = match text.rsplit_once(' ') {
+        Some((local, "UTC")) => [local, "Z"].concat().into(),
+        Some((local, offset)) if offset.starts_with(['+', '-']) => [local, offset].concat().into(),
+        _ => text.into(),
+    };
+    let pieces = Pieces::parse(text.as_bytes()).ok()?;
+    let local = pieces.date().to_datetime(pieces.time()?).duration_since(EPOCH);
+    Some(local.as_nanos() - i128::from(pieces.to_numeric_offset()?.seconds()) * 1_000_000_000)
 }
 
 /// Appends a time as the client libraries write it: with six fractional digits, so that indexes

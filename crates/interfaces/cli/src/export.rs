@@ -51,7 +51,7 @@ pub async fn run(args: ExportArgs) -> Result<Exit, CliError> {
     let format = ExportFormat::choose(args.format, args.out.as_deref())
         .map_err(|(cause, next)| CliError::new(Exit::Config, "cannot export").because(cause).next(next))?;
     if args.values_only && format != ExportFormat::Jsonl {
-        return Err(CliError::new(Exit::Config, "cannot export")
+        return Err(CliError::new(Exit::Usage, "cannot export")
             .because("--values-only applies only to JSON Lines")
             .next("omit --values-only, or add --format jsonl"));
     }
@@ -85,7 +85,8 @@ pub async fn run(args: ExportArgs) -> Result<Exit, CliError> {
     drop(export);
     match outcome {
         Ok(rows) => {
-            output::err(format_args!("exported {rows} rows of {}", args.table));
+            let plural = if rows == 1 { "" } else { "s" };
+            output::err(format_args!("exported {rows} row{plural} of {}", args.table));
             Ok(Exit::Done)
         }
         // The reader of the output closed the pipe, as `head` does. That is not an error, but the

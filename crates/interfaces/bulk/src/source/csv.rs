@@ -39,6 +39,8 @@ pub struct Csv {
     is_null_named: bool,
     /// Whether the user has yet to say or be told what happens to spaces around values.
     reports_spaces: bool,
+    /// Whether the user has yet to be told about values in a column without a name.
+    reports_unnamed: bool,
     /// The line of the latest row, if that is labelled like a row of sums.
     totals_line: Option<u64>,
 }
@@ -75,6 +77,7 @@ impl Csv {
             is_named_tsv,
             is_null_named: options.null.is_some(),
             reports_spaces: options.spaces.is_none() && !dialect.is_postgres,
+            reports_unnamed: true,
             totals_line: None,
             layout,
         })
@@ -97,6 +100,8 @@ impl Csv {
                      separately",
                     record.line
                 )));
+            } else if !is_export && self.layout.is_rule(record) {
+                self.observed.notice(format!("skipped line {}, the rule of a Markdown table", record.line));
             } else {
                 return Ok(true);
             }
@@ -163,6 +168,13 @@ impl Csv {
         }
         if !is_literal {
             self.observed.interpret();
+        }
+        if has_unnamed && !is_export && std::mem::take(&mut self.reports_unnamed) {
+            self.observed.notice(format!(
+                "a column without a name has values, first on line {}; they are stored in the field \"\", \
+                 unless you name the column in the header",
+                record.line
+            ));
         }
         let label = record.cells().map(|cell| cell.bytes.trim_ascii()).find(|bytes| !bytes.is_empty());
         let is_totals =

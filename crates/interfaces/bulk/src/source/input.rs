@@ -13,6 +13,11 @@ use std::sync::atomic::Ordering::Relaxed;
 /// How far to look for the end of the first line, in bytes.
 const FIRST_LINE_BYTES_MAX: usize = 64 << 10;
 
+/// A zstd frame without content (RFC 8878, section 3.1.1).
+const EMPTY_ZSTD_FRAME: &[u8] = b"\x28\xb5\x2f\xfd\x20\x00\x01\x00\x00";
+/// The position of `ustar` in a tar header.
+const TAR_MAGIC_AT: usize = 257;
+
 /// The bytes to import.
 pub enum Input {
     /// A regular file, positioned at its start.
@@ -37,20 +42,24 @@ impl Input {
             Input::Stream(stream) => stream,
         };
         let mut bytes = Peekable::new(Counted { input, observed: observed.clone() });
+        // `niffler` does not recognise zstd that begins with a skippable frame, as pzstd writes it.
+        if matches!(bytes.peek(4)?, [0x50..=0x5f, 0x2a, 0x4d, 0x18, ..]) {
+            bytes = Peekable::new(EMPTY_ZSTD_FRAME.chain(bytes));
+        }
         let head = bytes.peek(5)?;
         let compression = niffler::send::sniff(Box::new(head)).map_or(Compression::No, |(_, found)| found);
         let unsupported = match compression {
             Compression::Gzip | Compression::Zstd => {
                 observed.is_compressed.store(true, Relaxed);
                 let (reader, _) = niffler::send::get_reader(Box::new(bytes)).map_err(io::Error::other)?;
-                return Ok(Peekable::new(reader));
+                return Peekable::new(reader).unless_tar();
             }
             Compression::Lzma => "compressed with xz; pipe it through xzcat",
             Compression::Bzip if head.starts_with(b"BZh") => "compressed with bzip2; pipe it through bzcat",
             _ if head.starts_with(b"PK\x03\x04") => {
                 "a ZIP archive or a workbook; unpack it, or save it as CSV"
             }
-            _ => return Ok(bytes),
+            _ => return bytes.unless_tar(),
         };
         Err(malformed(format!("the file is {unsupported}")))
     }
@@ -100,6 +109,15 @@ impl Peekable {
             }
         }
         Ok(self.head.trim_ascii_start().split(|byte| *byte == b'\n').next().unwrap_or_default())
+    }
+
+    /// Rejects a tar archive, whose header would become a part of the first line.
+    fn unless_tar(mut self) -> io::Result<Peekable> {
+        let magic = self.first_line()?.get(TAR_MAGIC_AT..).unwrap_or_default();
+        if magic.starts_with(b"ustar\0") || magic.starts_with(b"ustar  \0") {
+            return Err(malformed("the file is a tar archive; unpack it, and import each file".to_owned()));
+        }
+        Ok(self)
     }
 
     /// Converts text to UTF-8, and removes its byte order mark. UTF-8 is not validated here, so

@@ -13,6 +13,7 @@ use crate::json_text::{self, member_names, without_white_space};
 use crate::options::{FileFormat, ReadOptions};
 use bytes::Bytes;
 use serde::de::IgnoredAny;
+use serde_json::value::RawValue;
 use split::{Framing, Splitter};
 use std::io::{self, BufReader};
 use std::sync::Arc;
@@ -76,7 +77,7 @@ impl Objects {
         if self.options.format.is_none() {
             if exported::is_exported(object) {
                 self.origin = Origin::Skein;
-            } else if dynamodb::to_plain(object).is_ok() && fields.iter().all(|field| field.name != "Item") {
+            } else if dynamodb::is_item(object) && fields.iter().all(|field| field.name != "Item") {
                 self.origin = Origin::Dynamodb;
             } else if names.iter().any(|name| name == "_id")
                 && !fields.iter().flat_map(|field| &field.nested).any(|step| step.starts_with('$'))
@@ -116,7 +117,8 @@ impl Objects {
             key::member(text, "")?;
         }
         let key = self.key.build("", |_, field| {
-            let (json, is_exact) = key::member(text, &field.name)?;
+            let (json, is_exact) = key::member(text, &field.name)
+                .map_err(|reason| reason + &unwrapping_hint(text, &field.name).unwrap_or_default())?;
             if !is_exact {
                 self.observed.interpret();
             }
@@ -139,6 +141,20 @@ impl Objects {
         };
         BadLine { line, reason: message + &cause }
     }
+}
+
+/// Says how to extract the rows from an object such as `{"data":[…]}`.
+fn unwrapping_hint(object: &str, key: &str) -> Option<String> {
+    let mut members = Vec::new();
+    json_text::for_each_member(object, |name, value| members.push((name, value))).ok()?;
+    members.into_iter().find_map(|(name, value)| {
+        let first = serde_json::from_str::<Vec<&RawValue>>(value).ok()?.first().copied()?.get();
+        key::member(first, key).ok()?;
+        let is_word = name.chars().all(|c| c.is_ascii_alphabetic() || c == '_');
+        let rows = if is_word { format!(".{name}[]") } else { format!(".{name:?}[]") };
+        let filter = if dynamodb::has_attributes(first) { format!("{{Item: {rows}}}") } else { rows };
+        Some(format!("; if the rows are in {name:?}, pipe the file through jq -c '{filter}'"))
+    })
 }
 
 /// Recognises the usual reasons why text is not JSON.
@@ -175,6 +191,9 @@ impl Source for Objects {
             Some(Err(bad)) => return Ok(Some(Err(bad))),
             None => return Ok(None),
         };
+        if self.texts.has_marked_line {
+            self.observed.interpret();
+        }
         let text = match str::from_utf8(&bytes) {
             Ok(text) => text,
             Err(error) => {

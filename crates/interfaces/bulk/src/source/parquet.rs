@@ -151,6 +151,7 @@ impl Node {
             Shape::Items(levels, item) => {
                 let [open, close] = if item.len() == 1 { *b"[]" } else { *b"{}" };
                 out.push(open);
+                let mut keys = Vec::new();
                 loop {
                     let start = out.len();
                     item[0].push(out, leaves, fault)?;
@@ -159,6 +160,7 @@ impl Node {
                             let key = out.split_off(start);
                             json_text::push(out, &String::from_utf8_lossy(&key));
                         }
+                        keys.push(start..out.len());
                         out.push(b':');
                         value.push(out, leaves, fault)?;
                     }
@@ -168,6 +170,11 @@ impl Node {
                     out.push(b',');
                 }
                 out.push(close);
+                let mut keys = Vec::from_iter(keys.into_iter().map(|key| &out[key]));
+                keys.sort_unstable();
+                if keys.array_windows().any(|[one, next]| one == next) {
+                    *fault = Some("a map with a repeated key");
+                }
             }
         }
         Ok(())

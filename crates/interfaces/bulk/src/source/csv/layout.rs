@@ -238,16 +238,36 @@ impl Layout {
     /// Checks that a record is a row. Cells for unnamed columns at the end are optional.
     pub fn check(&self, record: &Record) -> Result<(), String> {
         let (cells, columns) = (record.cells().len(), self.names.len());
+        if cells == 1 && record.cells().all(is_psql_footer) && !is_export(&self.names) {
+            return Err("the line is the footer of psql's display, which loses nulls and spaces; write the \
+                        file with \\copy … csv header"
+                .to_owned());
+        }
         if self.names.get(cells..).is_none_or(|missing| missing.iter().any(|name| !name.is_empty())) {
             let plural = if cells == 1 { "" } else { "s" };
             return Err(format!("the line has {cells} column{plural}, but the header has {columns}"));
         }
-        let is_header =
-            record.cells().zip(&self.names).all(|(cell, name)| cell.bytes.trim_ascii() == name.as_bytes());
+        let is_header = record.cells().zip(&self.names).all(|(cell, name)| {
+            let text = String::from_utf8_lossy(cell.bytes.trim_ascii());
+            key::is_same_name(&text, name) && (text == name.as_str() || !is_export(&self.names))
+        });
         if is_header && 1 < columns {
             return Err("the line repeats the header".to_owned());
         }
         Ok(())
+    }
+
+    /// Whether a record is the rule under the header of a Markdown table, such as `|---|:-:|`.
+    pub fn is_rule(&self, record: &Record) -> bool {
+        let is_dashes = |(cell, name): (Cell<'_>, &String)| match cell.bytes.trim_ascii() {
+            [] => name.is_empty(),
+            bytes => !cell.is_quoted && bytes.contains(&b'-') && bytes.iter().all(|it| b"-:".contains(it)),
+        };
+        self.dialect.delimiter == b'|'
+            && self.header_line != 0
+            && record.line == self.header_line + 1
+            && record.cells().len() == self.names.len()
+            && record.cells().zip(&self.names).all(is_dashes)
     }
 
     /// Whether a record has the names of all columns, but in another order.
@@ -264,6 +284,13 @@ impl Layout {
         let bytes = if self.trims && !cell.is_quoted { cell.bytes.trim_ascii() } else { cell.bytes };
         (cell.is_quoted || bytes != self.null.as_bytes()).then_some(bytes)
     }
+}
+
+/// Whether a cell is a count such as `(3 rows)`.
+fn is_psql_footer(cell: Cell<'_>) -> bool {
+    let count =
+        cell.bytes.strip_prefix(b"(").and_then(|it| it.strip_suffix(b" rows)").or(it.strip_suffix(b" row)")));
+    !cell.is_quoted && count.is_some_and(|digits| !digits.is_empty() && digits.iter().all(u8::is_ascii_digit))
 }
 
 /// Removes the apostrophes with which an export protects its column names.

@@ -13,6 +13,7 @@ use crate::source::key::{self, KeyFields};
 use crate::source::{Observations, clip, some, wrong_option};
 use std::borrow::Cow;
 use std::io::{self, Read};
+use std::net::Ipv4Addr;
 
 const MARKS: [DecimalMark; 2] = [DecimalMark::Point, DecimalMark::Comma];
 
@@ -34,6 +35,8 @@ struct Evidence {
     has_number: bool,
     /// For each of [`MARKS`], whether some number cannot be read with that mark.
     excludes: [bool; 2],
+    /// Whether some number has a fraction if the comma is the decimal mark.
+    has_comma_fraction: bool,
     /// The first value that is text, and its line.
     text: Option<(u64, String)>,
     /// The first number whose value depends on the decimal mark, and its line.
@@ -43,10 +46,14 @@ struct Evidence {
 impl Evidence {
     fn add(&mut self, line: u64, text: &str, is_text: bool, mark: Option<DecimalMark>) {
         let is_possible = |at: usize| !self.excludes[at] && mark.is_none_or(|mark| mark == MARKS[at]);
-        let read = |mark| if self.is_declared { declared_number(text, mark) } else { number(text, mark) };
+        let read = |mark| match self.is_declared {
+            true => declared_number(text, mark),
+            false => number(text, mark).filter(|_| text.parse::<Ipv4Addr>().is_err()),
+        };
         let [point, comma] = [0, 1].map(|at| is_possible(at).then(|| read(MARKS[at])).flatten());
         let is_number = point.is_some() || comma.is_some();
         self.has_number |= is_number;
+        self.has_comma_fraction |= comma.as_ref().is_some_and(|json| json.contains('.'));
         if is_number {
             self.excludes = [self.excludes[0] || point.is_none(), self.excludes[1] || comma.is_none()];
         }
@@ -118,19 +125,30 @@ impl ColumnTypes {
             None => evidence[at].has_number && evidence[at].text.is_none(),
         };
         let numeric = Vec::from_iter((0..evidence.len()).map(is_numeric));
-        let marks =
-            Vec::from_iter(evidence.iter().zip(&numeric).filter_map(|(it, is)| it.mark().filter(|_| *is)));
-        let common = marks.first().copied().filter(|first| marks.iter().all(|mark| mark == first));
+        let with_mark = |mark| {
+            let columns = evidence.iter().zip(&numeric);
+            columns.filter(move |(it, is)| **is && it.mark() == Some(mark)).map(|(it, _)| it)
+        };
+        // Alone, `1,2` could be a list and `31.01` a date. Semicolons go with decimal commas.
+        let has_decimal_commas = layout.dialect.delimiter == b';'
+            && with_mark(DecimalMark::Comma).any(|it| it.has_comma_fraction)
+            && with_mark(DecimalMark::Point).next().is_none();
         for (at, (found, name)) in evidence.iter().zip(&layout.names).enumerate() {
             if numeric[at] {
                 self.types[at] = Some(ColumnType::Number);
-                self.marks[at] = self.marks[at].or(found.mark()).or(common);
-                if let (None, Some((line, text))) = (self.marks[at], &found.ambiguous) {
+                self.marks[at] = self.marks[at].or(found.mark());
+                let (None, Some((line, text))) = (self.marks[at], &found.ambiguous) else { continue };
+                if !has_decimal_commas {
                     return Err(wrong_option(format!(
                         "{text:?} in column {name:?} on line {line} could have a decimal mark or a thousands \
                          separator; add --decimal point or --decimal comma"
                     )));
                 }
+                self.marks[at] = Some(DecimalMark::Comma);
+                observed.notice(format!(
+                    "{text:?} in column {name:?} on line {line} is read with the comma as the decimal mark, \
+                     as in other columns; to change that, see --decimal and --type"
+                ));
             } else if let (true, Some((line, text))) = (found.has_number, &found.text) {
                 observed.interpret();
                 observed.notice(format!(
@@ -152,7 +170,7 @@ impl ColumnTypes {
             // A line that will be skipped, such as a row of units, says nothing about the types.
             let key_part = |at: &usize| layout.content(record.cells().nth(*at)?);
             let has_key = self.key_columns.iter().all(|at| key_part(at).is_some_and(|it| !it.is_empty()));
-            if !has_key || layout.check(record).is_err() {
+            if !has_key || layout.is_rule(record) || layout.check(record).is_err() {
                 continue;
             }
             for (at, (cell, found)) in record.cells().zip(&mut evidence).enumerate() {
@@ -161,7 +179,8 @@ impl ColumnTypes {
                     continue;
                 }
                 let Some(bytes) = layout.content(cell).map(<[u8]>::trim_ascii) else { continue };
-                let could_be_number = matches!(bytes.first(), Some(b'-' | b'+' | b'.' | b',' | b'0'..=b'9'));
+                let could_be_number = matches!(bytes.first(), Some(b'-' | b'+' | b'.' | b',' | b'0'..=b'9'))
+                    || bytes.starts_with("\u{2212}".as_bytes());
                 if bytes.is_empty() && !cell.is_quoted || !could_be_number && found.text.is_some() {
                     continue;
                 }
@@ -203,10 +222,10 @@ impl ColumnTypes {
             }
             ColumnType::Timestamp => {
                 const WANTED: &str = "a timestamp with an offset, such as 2026-01-31 12:00:00+01";
-                let time: jiff::Timestamp = trimmed.parse().map_err(|_| WANTED)?;
-                return json_text::push_time(out, time.as_nanosecond(), true)
+                let nanos = json_text::parse_time(trimmed).ok_or(WANTED)?;
+                return json_text::push_time(out, nanos, true)
                     .map(|()| false)
-                    .map_err(|_| WANTED);
+                    .map_err(|_| "within the years 1 to 9999 in UTC");
             }
         };
         out.extend_from_slice(json.as_bytes());
@@ -216,7 +235,7 @@ impl ColumnTypes {
 
 /// Says why text is not a number, after "is not".
 fn wanted_number(text: &str) -> &'static str {
-    match text.trim_start_matches(['-', '+']).as_bytes() {
+    match text.trim_start_matches(['-', '\u{2212}', '+']).as_bytes() {
         [b'0', b'0'..=b'9', ..] => "a number, because it has a leading zero",
         _ if MARKS.iter().any(|mark| declared_number(text, *mark).is_some()) => {
             "a number with the column's decimal mark; see --decimal"
@@ -226,12 +245,12 @@ fn wanted_number(text: &str) -> &'static str {
 }
 
 /// Like [`number`], but also accepts what could otherwise be a code or a phone number: a plus sign,
-/// spaces between thousands, and a fraction without a whole part.
+/// a typographic minus, spaces between thousands, and a fraction without a whole part.
 fn declared_number(text: &str, mark: DecimalMark) -> Option<Cow<'_, str>> {
     number(text, mark).or_else(|| {
         let (sign, unsigned) = match text.strip_prefix('+') {
             Some(rest) if !rest.starts_with('-') => ("", rest),
-            _ => text.split_at(usize::from(text.starts_with('-'))),
+            _ => text.strip_prefix(['-', '\u{2212}']).map_or(("", text), |rest| ("-", rest)),
         };
         let zero = if unsigned.starts_with(['.', ',']) { "0" } else { "" };
         let strict = format!("{sign}{zero}{}", unsigned.replace(' ', "\u{a0}"));

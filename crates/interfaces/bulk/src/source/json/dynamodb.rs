@@ -40,6 +40,23 @@ pub fn to_plain(json: &str) -> Result<Vec<u8>, String> {
     Ok(out)
 }
 
+/// Whether a line is an item, though perhaps one with an invalid value.
+pub fn is_item(json: &str) -> bool {
+    let mut members = Vec::new();
+    json_text::for_each_member(json, |name, value| members.push((name, value))).is_ok()
+        && matches!(&members[..], [(name, attributes)] if name == "Item" && has_attributes(attributes))
+}
+
+/// Whether each member of an object is wrapped in the name of a type.
+pub fn has_attributes(json: &str) -> bool {
+    const TYPES: [&str; 10] = ["S", "N", "B", "SS", "NS", "BS", "M", "L", "BOOL", "NULL"];
+    let mut are_typed = true;
+    let visited = json_text::for_each_member(json, |_, value| {
+        are_typed &= matches!(json_text::member_names(value).as_deref(), Some([name]) if TYPES.contains(&name.as_str()));
+    });
+    visited.is_ok() && are_typed
+}
+
 impl Converter<'_> {
     fn expect(&mut self, expected: Expected) -> Converter<'_> {
         Converter { expected, out: self.out }

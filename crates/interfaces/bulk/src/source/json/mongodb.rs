@@ -57,7 +57,7 @@ fn push_plain(out: &mut Vec<u8>, annotated: &Annotated<'_>) -> Option<()> {
 /// Parses a date, which is text or a number of milliseconds.
 fn nanos(date: &str) -> Option<i128> {
     if let Some(text) = json_text::string(date) {
-        return Some(text.parse::<jiff::Timestamp>().ok()?.as_nanosecond());
+        return json_text::parse_time(&text);
     }
     let millis: i64 = match serde_json::from_str(date) {
         Ok(Annotated::Number(Text(digits))) => digits.parse().ok()?,

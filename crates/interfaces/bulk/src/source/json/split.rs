@@ -2,7 +2,7 @@
 
 use crate::complaints::BadLine;
 use crate::json_text::Brackets;
-use crate::source::{LINE_BYTES_MAX, malformed};
+use crate::source::{LINE_BYTES_MAX, UTF8_BOM, malformed};
 use std::io::{self, BufRead};
 
 /// Where one object ends and the next begins.
@@ -22,11 +22,13 @@ pub struct Splitter<R> {
     /// The number of line breaks read.
     breaks: u64,
     is_in_array: bool,
+    /// Whether a line began with a byte order mark, as in concatenated files.
+    pub has_marked_line: bool,
 }
 
 impl<R: BufRead> Splitter<R> {
     pub fn new(input: R, framing: Framing) -> Splitter<R> {
-        Splitter { input, framing, breaks: 0, is_in_array: false }
+        Splitter { input, framing, breaks: 0, is_in_array: false, has_marked_line: false }
     }
 
     /// Returns the next text, which has not been validated.
@@ -37,7 +39,14 @@ impl<R: BufRead> Splitter<R> {
         loop {
             self.breaks += 1;
             let line = self.breaks;
-            return Ok(match read_line(&mut self.input, LINE_BYTES_MAX)? {
+            let mut read = read_line(&mut self.input, LINE_BYTES_MAX)?;
+            if let LineRead::Line(bytes) = &mut read
+                && bytes.starts_with(UTF8_BOM)
+            {
+                bytes.drain(..UTF8_BOM.len());
+                self.has_marked_line = true;
+            }
+            return Ok(match read {
                 LineRead::End => None,
                 LineRead::Line(bytes) if bytes.iter().all(u8::is_ascii_whitespace) => continue,
                 LineRead::Line(bytes) => Some(Ok((line, bytes))),
@@ -63,6 +72,10 @@ impl<R: BufRead> Splitter<R> {
                 (Some(b' ' | b'\t' | b'\r' | b','), _) => {}
                 (Some(b'['), false) | (Some(b']'), true) => self.is_in_array ^= true,
                 (Some(_), _) => {
+                    let mut mark = [0; UTF8_BOM.len()];
+                    if self.input.read_exact(&mut mark).is_ok() && mark == UTF8_BOM {
+                        continue;
+                    }
                     return Err(malformed(format!("line {}: expected a JSON object", self.breaks + 1)));
                 }
             }

@@ -21,7 +21,9 @@ const FIELD_CHILDREN: usize = 5;
 const FIELD_METADATA: usize = 6;
 const PAIR_VALUE: usize = 1;
 const DURATION_UNIT: usize = 0;
-/// The tag of `Duration` in the union `Type`.
+const INT_BIT_WIDTH: usize = 0;
+/// The tags of `Int` and `Duration` in the union `Type`.
+const INT_TAG: u8 = 2;
 const DURATION_TAG: u8 = 18;
 
 /// Corrects the meanings of the columns that hold durations, and rejects a column whose numbers
@@ -48,7 +50,7 @@ pub fn apply(metadata: &[KeyValue], meanings: &mut [Meaning]) -> io::Result<()> 
 fn unsupported(column: &str, name: &str) -> io::Error {
     malformed(format!(
         "column {column:?} has the type {name}, which is not supported; convert it to text, as in \
-         astype(str), or drop it"
+         astype(str) or cast(pl.String), or drop it"
     ))
 }
 
@@ -91,7 +93,15 @@ impl<'a> Schema<'a> {
                 }
                 let children = field.tables(FIELD_CHILDREN)?;
                 fields_left = fields_left.checked_sub(children.len())?;
-                if field.field(FIELD_TYPE_TAG)?.read::<1>()? == [DURATION_TAG] {
+                let [tag] = field.field(FIELD_TYPE_TAG)?.read()?;
+                // polars stores these as bytes, in an order that no format specifies.
+                if tag == INT_TAG
+                    && field.field(FIELD_TYPE)?.follow()?.field(INT_BIT_WIDTH).and_then(Cursor::long)
+                        == Some(128)
+                {
+                    schema.unsupported.get_or_insert((column, "Int128 or UInt128"));
+                }
+                if tag == DURATION_TAG {
                     // Seconds, milliseconds (the default), microseconds or nanoseconds.
                     let unit = field.field(FIELD_TYPE)?.follow()?.field(DURATION_UNIT);
                     let unit = unit.map_or(Some(1), Cursor::short).filter(|unit| *unit <= 3)?;

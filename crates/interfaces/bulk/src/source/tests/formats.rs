@@ -168,3 +168,79 @@ fn parquet_keeps_its_types_and_nesting() {
     }
     assert!(import("-", "--key id", &bytes[..bytes.len() - 1]).is_err());
 }
+
+#[test]
+fn a_tar_archive_is_rejected() {
+    for magic in ["ustar\x0000", "ustar  \0"] {
+        let tar = format!("{:\0<257}{magic:\0<255}n,id\n1,2\n", "a.csv");
+        assert_stops("a.tar", "--key id", &tar, &["tar archive"]);
+        assert_stops("-", "--key id", zstd::encode_all(tar.as_bytes(), 1).unwrap(), &["tar archive"]);
+    }
+    assert!(read("-", "--key id", format!("id,{:x<253}mustard\n1,2\n", ""))[0].is_ok());
+}
+
+#[test]
+fn zstd_may_begin_with_a_skippable_frame() {
+    let frame = zstd::encode_all(&b"id\n1\n"[..], 1).unwrap();
+    let bytes = [&b"\x50\x2a\x4d\x18\x02\0\0\0ab"[..], &frame].concat();
+    assert_eq!(read("a.csv.zst", "--key id --numbers", bytes), [ok("1", r#"{"id":1}"#)]);
+}
+
+#[test]
+fn concatenated_json_files_may_each_have_a_byte_order_mark() {
+    for text in ["{\"id\":1}\n\u{feff}\n\u{feff}{\"id\":2}\n", "[{\"id\":1}]\n\u{feff}[{\"id\":2}]"] {
+        assert_eq!(read("-", "--key id", text), [ok("1", r#"{"id":1}"#), ok("2", r#"{"id":2}"#)]);
+    }
+}
+
+#[test]
+fn a_mongodb_date_may_be_the_last_day_of_9999() {
+    assert_eq!(
+        read("-", "--key _id", r#"{"_id":1,"t":{"$date":"9999-12-31T23:59:59.999Z"}}"#),
+        [ok("1", r#"{"_id":1,"t":"9999-12-31T23:59:59.999000Z"}"#)]
+    );
+}
+
+#[test]
+fn dynamodb_is_recognised_by_an_invalid_first_item() {
+    let text = "{\"Item\":{\"pk\":{\"N\":\"x\"}}}\n{\"Item\":{\"pk\":{\"N\":\"2\"}}}";
+    let rows = read("-", "--key pk", text);
+    assert!(matches!(&rows[0], Err((1, why)) if why.contains("invalid number")), "{rows:?}");
+    assert_eq!(rows[1], ok("2", r#"{"pk":2}"#));
+}
+
+#[test]
+fn rows_within_an_object_get_a_jq_filter() {
+    for (text, filter) in [
+        (r#"{"errors":[],"data":[{"id":1}]}"#, "jq -c '.data[]'"),
+        (r#"{"Items":[{"id":{"S":"a"}}],"Count":1}"#, "jq -c '{Item: .Items[]}'"),
+    ] {
+        let rows = read("-", "--key id", text);
+        assert!(matches!(&rows[..], [Err((1, why))] if why.ends_with(filter)), "{rows:?}");
+    }
+}
+
+#[test]
+fn a_parquet_map_with_a_repeated_key_is_rejected() {
+    let schema = "message rows {
+        required int32 id;
+        required group m (MAP) { repeated group key_value { required int32 key; required int32 value; } }
+    }";
+    let schema = Arc::new(parse_message_type(schema).unwrap());
+    let mut file = SerializedFileWriter::new(Vec::new(), schema, Arc::default()).unwrap();
+    let mut group = file.next_row_group().unwrap();
+    for (values, is_in_map) in [(&[1, 2][..], false), (&[7, 8, 7, 7], true), (&[1, 2, 3, 4], true)] {
+        let [definitions, repetitions] = [&[1; 4], &[0, 1, 1, 0]].map(|it| is_in_map.then_some(&it[..]));
+        let mut column = group.next_column().unwrap().unwrap();
+        column.typed::<Int32Type>().write_batch(values, definitions, repetitions).unwrap();
+        column.close().unwrap();
+    }
+    group.close().unwrap();
+    assert_eq!(
+        read("-", "--key id", file.into_inner().unwrap()),
+        [
+            Err((1, "column \"m\" has a map with a repeated key".to_owned())),
+            ok("2", r#"{"id":2,"m":{"7":4}}"#)
+        ]
+    );
+}

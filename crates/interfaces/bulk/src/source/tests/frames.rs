@@ -23,6 +23,13 @@ const PERIOD: &str = "\
     AAANAAAAcGFuZGFzLnBlcmlvZAAAABQAAABBUlJPVzpleHRlbnNpb246bmFtZQAAAAAIAAwABAAIAAgAAAAcAAAABAAA\
     AA0AAAB7ImZyZXEiOiAiTSJ9AAAAGAAAAEFSUk9XOmV4dGVuc2lvbjptZXRhZGF0YQAAAAAIAAwACAAHAAgAAAAAAAAB\
     QAAAAA==";
+/// The schemas of polars for `id: Int128` and `id: UInt128`.
+const WIDE_INTEGERS: [&str; 2] = [
+    "/////3cAAAAEAAAA8v///xQAAAAEAAEAAAAKAAsACAAKAAQA+P///wwAAAAIAAgAAAAEAAEAAAAEAAAA7P///zgAAAAg\
+     AAAAGAAAAAECAAAQABIABAAQABEACAAAAAwAAAAAAPT///+AAAAAAQAAAAgACQAEAAgAAgAAAGlkAA==",
+    "/////3MAAAAEAAAA8v///xQAAAAEAAEAAAAKAAsACAAKAAQA+P///wwAAAAIAAgAAAAEAAEAAAAEAAAA7P///zQAAAAg\
+     AAAAGAAAAAECAAAQABIABAAQABEACAAAAAwAAAAAAPb///+AAAAAAAAGAAgABAACAAAAaWQA",
+];
 
 enum Value<'a> {
     Integer(i64),
@@ -124,4 +131,12 @@ fn the_loss_of_the_exact_column_is_reported() {
 fn fields_with_the_names_of_special_columns_survive() {
     let value = r#"{"a":[1],"a:json":"[2]","__index_level_0__":7,"b":2.0}"#;
     round_trips::assert_survives(&round_trips::line("k", value));
+}
+
+#[test]
+fn a_128_bit_integer_is_rejected_by_name() {
+    for schema in WIDE_INTEGERS {
+        let bytes = file(&[("id", Value::Binary("0123456789abcdef"))], &[("ARROW:schema", schema)]);
+        assert_stops("-", "--key id", bytes, &["column \"id\"", "Int128"]);
+    }
 }

@@ -253,3 +253,75 @@ fn a_declared_type_accepts_more_forms_than_are_detected() {
         assert!(matches!(&rows[..], [Err((2, why))] if why.contains(reason)), "{rows:?}");
     }
 }
+
+#[test]
+fn only_decimal_commas_between_semicolons_settle_another_column() {
+    for text in [
+        "id\tsizes\tw\n1\t1,2\t1.250\n",
+        "id;Menge;Termin\n1;1.000;31.01\n2;12;15.02\n",
+        "id;a;b\n1;1.000.000;1.250\n",
+        "id;a;b;c\n1;1,5;1.5;1.250\n",
+    ] {
+        assert_stops("-", "--key id --numbers", text, &["line 2", "add --decimal"]);
+    }
+    let (rows, notices) = import("-", "--key id --numbers", "id;a;b\nk;1,5;1.250\n").unwrap();
+    assert_eq!(rows, [ok("k", r#"{"id":"k","a":1.5,"b":1250}"#)]);
+    assert!(notices.starts_with("\"1.250\" in column \"b\" on line 2 is read with"), "{notices}");
+}
+
+#[test]
+fn an_ip_address_is_not_a_grouped_number() {
+    assert_eq!(
+        values("-", "--key id --numbers", "id;ip;n\nk;192.168.100.200;1.200.000.000\n"),
+        [r#"{"id":"k","ip":"192.168.100.200","n":1200000000}"#]
+    );
+}
+
+#[test]
+fn a_declared_number_may_have_a_typographic_minus() {
+    let rows = read("-", "--key id --type a=number", "id;a\nk;x\nl;\u{2212}1,5\n");
+    assert_eq!(rows[1], ok("l", r#"{"id":"l","a":-1.5}"#));
+}
+
+#[test]
+fn timestamps_reach_the_end_of_9999_and_may_have_a_space_before_the_zone() {
+    let row = |text: &str| read("-", "--key id --type t=timestamp", format!("id,t\nk,{text}\n")).remove(0);
+    for (text, time) in [
+        ("9999-12-31 23:59:59.999999+00", "9999-12-31T23:59:59.999999Z"),
+        ("9999-12-31T00:00:00-05:30", "9999-12-31T05:30:00.000000Z"),
+        ("2026-01-31 12:00:00 +0100", "2026-01-31T11:00:00.000000Z"),
+        ("2026-01-31 12:00:00 UTC", "2026-01-31T12:00:00.000000Z"),
+    ] {
+        assert_eq!(row(text), ok("k", &format!(r#"{{"id":"k","t":"{time}"}}"#)));
+    }
+    for text in ["9999-12-31 23:00:00-05", "2026-01-31 UTC", "2026-01-31 12:00:00+01 UTC"] {
+        assert!(row(text).is_err(), "{text}");
+    }
+}
+
+#[test]
+fn a_header_in_another_letter_case_and_a_footer_are_not_rows() {
+    for (text, reason) in [
+        ("id,år\n1,x\nID,År\n", "repeats the header"),
+        ("id|a\n1|x\n(1 row)\n", "\\copy … csv header"),
+        ("id\n1\n(3 rows)\n", "\\copy … csv header"),
+    ] {
+        let rows = read("-", "--key id", text);
+        assert!(matches!(&rows[..], [Ok(_), Err((3, why))] if why.contains(reason)), "{rows:?}");
+    }
+    assert_eq!(read("-", "", "skein:key\n(3 rows)\n"), [ok("(3 rows)", "{}")]);
+}
+
+#[test]
+fn the_rule_of_a_markdown_table_is_skipped() {
+    let (rows, notices) = import("-", "--key id --numbers", "| id | n |\n|---|--:|\n| k | 5 |\n").unwrap();
+    assert_eq!(rows, [ok("k", r#"{"id":"k","n":5}"#)]);
+    assert!(notices.contains("skipped line 2"), "{notices}");
+}
+
+#[test]
+fn values_in_a_column_without_a_name_are_reported_once() {
+    let (_, notices) = import("-", "--key id", "id,,a\n1,,x\n2,y,x\n3,z,x\n").unwrap();
+    assert!(notices.contains("without a name has values, first on line 3"), "{notices}");
+    assert_eq!(notices.lines().count(), 1);
+}

@@ -42,16 +42,27 @@ export class WriteBuffer {
   deletions = [];
   /** The creations of rows that were then deleted. @type {Map<string, Op>} */
   undone = new Map();
-  /** Preconditions, in the order of their operations. @type {Promise<unknown>[]} */
+  /**
+   * Preconditions, in the order of their operations, with any earlier creation of the row.
+   * @type {{check: Promise<unknown>, creation: Op | undefined}[]}
+   */
   #checks = [];
 
   get isEmpty() {
     return this.rows.size === 0 && this.deletions.length === 0;
   }
 
-  /** Throws the error of the first write that cannot be committed. */
-  async check() {
-    for (const check of this.#checks) await check;
+  /**
+   * Throws the error of the first write that cannot be committed.
+   * @param {(creation: Op) => Promise<void>} checkCreation Throws if the row exists.
+   */
+  async check(checkCreation) {
+    for (const { check, creation } of this.#checks) {
+      await check.catch(async (error) => {
+        if (creation) await checkCreation(creation);
+        throw error;
+      });
+    }
   }
 
   /** Whether a range deletion covers a row. @param {{table: TableName, key: Uint8Array}} row */
@@ -100,16 +111,18 @@ export class WriteBuffer {
   /** Adds a partial update. If the value is known, it becomes a write. @param {Op} given */
   change(given) {
     const { table, key, expires = "keep" } = given;
+    const name = rowName(table.name, key);
     const { last, changes = [], write } = this.pending(table, key) ?? {};
     if (write) {
       const content = Promise.resolve(write.content).then((it) => applied(it, given));
-      this.write({ op: "update", table, key, content: this.#require(content), expires });
+      this.#require(content, write.op === "create" ? write : this.undone.get(name));
+      this.write({ op: "update", table, key, content, expires });
       return;
     }
     const both = last && combined(last, given);
     const change = { ...(both ?? given), expires: expiryAfter(last, expires) };
     const earlier = both ? changes.slice(0, -1) : changes;
-    this.rows.set(rowName(table.name, key), { last: change, changes: [...earlier, change] });
+    this.rows.set(name, { last: change, changes: [...earlier, change] });
   }
 
   /** @param {RangeOp} deletion */
@@ -121,11 +134,10 @@ export class WriteBuffer {
     this.deletions.push(deletion);
   }
 
-  /** @template T @param {Promise<T>} check */
-  #require(check) {
+  /** @param {Promise<unknown>} check @param {Op} [creation] */
+  #require(check, creation) {
     // The commit reports the error, and may never happen.
     check.catch(() => {});
-    this.#checks.push(check);
-    return check;
+    this.#checks.push({ check, creation });
   }
 }

@@ -29,6 +29,12 @@ export class ExactNumber extends Number {
 /** TypeScript lacks these functions. @type {any} */
 const sourceAccess = JSON;
 
+/** App handlers replace `JSON.parse` with a function that calls this module. */
+const standardParse = JSON.parse;
+
+/** The key of a model's notes on an object that it has read. They are not part of the value. */
+export const RETAINED = Symbol("what the model has stripped or converted");
+
 /** A double holds 15 digits, unless the exponent has three. */
 const LONG_CHARACTERS = 16;
 const LONG_EXPONENT = /\d[eE][+-]?\d\d\d+(?:[\s,}\]]|$)/;
@@ -88,9 +94,9 @@ function mayHaveLongNumber(text, value) {
  * @param {string} text @returns {any}
  */
 export function parse(text) {
-  const value = JSON.parse(text);
+  const value = standardParse(text);
   // A reviver is several times slower, so it runs only if it may have something to do.
-  return mayHaveLongNumber(text, value) ? JSON.parse(text, reviveNumber) : value;
+  return mayHaveLongNumber(text, value) ? standardParse(text, reviveNumber) : value;
 }
 
 /**
@@ -137,6 +143,9 @@ export function isPlainObject(value) {
   return prototype === null || (!Object.getPrototypeOf(prototype) && "isPrototypeOf" in prototype);
 }
 
+/** Whether a value is an array or a plain object. @param {unknown} value */
+export const isContainer = (value) => Array.isArray(value) || isPlainObject(value);
+
 /** Whether a double's usual text would be read as a bigint. @param {number} number */
 const looksLikeBigint = (number) =>
   Math.abs(number) > Number.MAX_SAFE_INTEGER && Math.abs(number) < 1e21;
@@ -153,12 +162,22 @@ function isOrdinary(value, depth = 0) {
     return true;
   }
   if (prototype !== Object.prototype) return false;
+  let hasField = false;
   for (const name in value) {
     const field = value[name];
-    if (field !== undefined && !isOrdinary(field, depth + 1)) return false;
+    if (field === undefined) continue;
+    if (!isOrdinary(field, depth + 1)) return false;
+    hasField = true;
   }
-  return true;
+  // Built-in objects such as `Math` have only a tag, which is a symbol too.
+  return hasField || Object.getOwnPropertySymbols(value).length === 0;
 }
+
+/** @param {object} object */
+const hasSymbolKey = (object) =>
+  Object.getOwnPropertySymbols(object).some(
+    (key) => key !== RETAINED && Object.prototype.propertyIsEnumerable.call(object, key),
+  );
 
 /** @param {any} value */
 function nameOf(value) {
@@ -215,6 +234,7 @@ export function stringify(value, encodeSpecial) {
     }
     if (!isPlainObject(part)) reject(nameOf(part), "; convert it to a plain object or a string");
     const fields = Object.entries(part).filter(([, field]) => field !== undefined);
+    if (fields.length === 0 && hasSymbolKey(part)) reject("an object with only symbols as keys");
     return `{${fields.map(([name, field]) => `${quote(name)}:${encodeMember(name, field)}`)}}`;
   }
 

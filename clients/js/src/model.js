@@ -6,11 +6,11 @@
 
 import { captureMicros } from "./dates.js";
 import { Decode, Invalid } from "./errors.js";
-import { findUnknown, restoreUnknown, retain, roundNumbers } from "./retained.js";
+import { findRetained, restore, retain, roundNumbers } from "./retained.js";
 import { RawJson, contentOf, valueOf } from "./values.js";
 
 /** @import { Key } from "./keys.js" */
-/** @import { Unknown } from "./retained.js" */
+/** @import { Retained } from "./retained.js" */
 /** @import { TableName } from "./router.js" */
 /** @import { Content } from "./values.js" */
 
@@ -89,9 +89,9 @@ export function encodeValue({ name, model }, value) {
   const content = contentOf(value);
   if (!model) return content;
   const isVerbatim = value instanceof RawJson || typeof value === "bigint";
-  const unknown = findUnknown(value, name);
+  const parts = findRetained(value, name);
   let validated = validate(name, model, content, isVerbatim);
-  if (unknown.length > 0) validated = validated.then((it) => withUnknown(model, it, unknown));
+  if (parts.length > 0) validated = validated.then((it) => withRetained(model, it, parts, it));
   // A batch or transaction reports the error at its commit, which may never happen.
   validated.catch(() => {});
   return validated;
@@ -108,13 +108,18 @@ async function readsAs(model, stored, expected) {
 }
 
 /**
- * Adds the fields that the model stripped when the value was read. If they would change its output,
- * the model knows them after all, and has migrated them.
- * @param {Model} model @param {Content} content @param {Unknown[]} unknown
+ * Puts back what the model stripped or converted when the value was read. A part that would change
+ * its output is one that the model has migrated; bisection finds and omits such parts.
+ * @param {Model} model @param {Content} content @param {Retained[]} parts @param {Content} expected
+ * @returns {Promise<Content>}
  */
-async function withUnknown(model, content, unknown) {
-  const complete = contentOf(restoreUnknown(valueOf(content), unknown));
-  return (await readsAs(model, complete, content)) ? complete : content;
+async function withRetained(model, content, parts, expected) {
+  const complete = contentOf(restore(valueOf(content), parts));
+  if (await readsAs(model, complete, expected)) return complete;
+  if (parts.length === 1) return content;
+  const half = parts.length >> 1;
+  const partial = await withRetained(model, content, parts.slice(0, half), expected);
+  return withRetained(model, partial, parts.slice(half), expected);
 }
 
 /** @param {string} name @param {Model} model @param {Content} given @param {boolean} isVerbatim */

@@ -3,7 +3,8 @@
 import { ChangeRefused, Invalid, Refused } from "./errors.js";
 import { ExactNumber, isPlainObject } from "./json.js";
 import { keyOf } from "./keys.js";
-import { RawJson, jsonOf, valueOf } from "./values.js";
+import { parseSpelled } from "./spelling.js";
+import { RawJson, jsonOf } from "./values.js";
 
 /** @import { Op } from "./batch.js" */
 /** @import { Stored } from "./values.js" */
@@ -27,7 +28,7 @@ const refused = (change, why) =>
   new ChangeRefused(refusalOf(409, "change-refused", change, `cannot be changed: ${why}`));
 
 /** @param {Op} change */
-const patchIn = (change) => valueOf(/** @type {RawJson} */ (change.content));
+const patchIn = (change) => parseSpelled(/** @type {RawJson} */ (change.content));
 
 /** @param {unknown} value */
 const rawOf = (value) => new RawJson(jsonOf("the value", value));
@@ -96,7 +97,7 @@ export function applied(stored, change) {
     throw new Refused(refusalOf(404, "row-not-found", change, "does not exist; pass create: true"));
   }
   if (stored && !(stored instanceof RawJson)) throw refused(change, "its value is not JSON");
-  const value = stored ? valueOf(stored) : needsObject ? {} : 0;
+  const value = stored ? parseSpelled(stored) : needsObject ? {} : 0;
   if (change.op === "merge") return rawOf(merged(value, patchIn(change)));
   const path = at.split("/").map((it) => it.replaceAll("~1", "/").replaceAll("~0", "~"));
   return rawOf(added(change, value, path.slice(1)));

@@ -3,21 +3,43 @@
 //
 // Such fields stay with their object under a symbol, which object spread copies and JSON omits.
 
-import { ExactNumber, isPlainObject } from "./json.js";
+import { ExactNumber, RETAINED, isContainer } from "./json.js";
 import { jsonOf } from "./values.js";
 
-const UNKNOWN = Symbol("fields that the model does not know");
+/**
+ * The stored form of a part of a model's output.
+ * @typedef {object} Origin
+ * @property {string | undefined} text The part's JSON, as long as it is unchanged.
+ * @property {unknown} [stored] What the model has converted to this part.
+ * @property {Origin[]} [elements] For an array that has converted elements.
+ */
 
-/** @typedef {{path: string[], fields: Record<string, unknown>, unchanged: string[]}} Unknown */
+/**
+ * @typedef {object} Notes
+ * @property {string} table
+ * @property {[string, unknown][]} stripped
+ * @property {[string, Origin][]} converted
+ */
+
+/**
+ * A stored part to put back. Unless it `replaces` a converted part, it only fills a gap.
+ * @typedef {{path: string[], stored: unknown, replaces: boolean}} Retained
+ */
+
+/**
+ * For a row whose value is an array, under the array and its elements, which array spread keeps.
+ * @type {WeakMap<object, {table: string, origin: Origin}>}
+ */
+const rootOrigins = new WeakMap();
 
 /** @param {unknown} value */
 const isExact = (value) => typeof value === "bigint" || value instanceof ExactNumber;
 
-/** @param {unknown} value */
-const isContainer = (value) => Array.isArray(value) || isPlainObject(value);
-
-/** @param {any} value @returns {boolean} */
-const hasObject = (value) => (Array.isArray(value) ? value.some(hasObject) : isPlainObject(value));
+/** Whether the members of a model's input and output correspond. @param {any} a @param {any} b */
+function canDescend(a, b) {
+  if (!isContainer(a) || !isContainer(b) || typeof b.toJSON === "function") return false;
+  return Array.isArray(a) ? Array.isArray(b) && a.length === b.length : !Array.isArray(b);
+}
 
 /** A model's output need not have a JSON form. @param {unknown} value */
 function tryJson(value) {
@@ -58,53 +80,113 @@ export function roundNumbers(value, paths) {
 }
 
 /**
+ * The origin of a part, if it was converted. A plain object has its own notes instead.
+ * @param {any} stored @param {any} read @returns {Origin | undefined}
+ */
+function originOf(stored, read) {
+  if (stored === read) return undefined;
+  if (!canDescend(stored, read)) {
+    const text = tryJson(read);
+    return text === undefined || text === tryJson(stored) ? undefined : { text, stored };
+  }
+  if (!Array.isArray(stored)) return undefined;
+  const origins = stored.map((it, at) => originOf(it, read[at]));
+  if (!origins.some(Boolean)) return undefined;
+  const elements = origins.map((it, at) => it ?? { text: tryJson(read[at]) });
+  return { text: tryJson(read), elements };
+}
+
+/** @param {any} input @param {any} output @param {string} [table] @returns {any} */
+function retainWithin(input, output, table) {
+  if (isExact(input) && output === Number(input)) return new ExactNumber(String(input));
+  if (input === output || !canDescend(input, output)) return output;
+  const result = mapMembers(output, (member, name) => retainWithin(input[name], member, table));
+  if (Array.isArray(input) || table === undefined) return result;
+  /** @type {Notes} */
+  const notes = { table, stripped: [], converted: [] };
+  for (const [name, stored] of Object.entries(input)) {
+    const read = Object.hasOwn(result, name) ? result[name] : undefined;
+    const origin = read !== undefined && originOf(stored, read);
+    if (origin) notes.converted.push([name, origin]);
+    else if (read === undefined) notes.stripped.push([name, stored]);
+  }
+  if (notes.stripped.length + notes.converted.length === 0) return result;
+  return { ...result, [RETAINED]: notes };
+}
+
+/**
  * Completes a model's output with the long numbers of its input and, if `table` is given, with the
  * fields that the model has stripped or converted.
  * @param {any} input @param {any} output @param {string} [table] @returns {unknown}
  */
 export function retain(input, output, table) {
-  if (isExact(input) && output === Number(input)) return new ExactNumber(String(input));
-  const isArray = Array.isArray(input);
-  if (input === output || !isContainer(input) || !isContainer(output)) return output;
-  if (isArray !== Array.isArray(output)) return output;
-  if (isArray && input.length !== output.length) return output;
-  const result = mapMembers(output, (member, name) => retain(input[name], member, table));
-  if (isArray || table === undefined) return result;
-  /** The JSON that each converted field has as long as it is unchanged. */
-  const converted = new Map();
-  const lost = Object.entries(input).filter(([name, stored]) => {
-    if (!Object.hasOwn(output, name)) return true;
-    const text = result[name] === stored || hasObject(stored) ? undefined : tryJson(result[name]);
-    return text !== undefined && text !== tryJson(stored) && converted.set(name, text);
-  });
-  if (lost.length === 0) return result;
-  return { ...result, [UNKNOWN]: { table, fields: Object.fromEntries(lost), converted } };
+  const result = retainWithin(input, output, table);
+  const origin = table !== undefined && Array.isArray(result) && originOf(input, result);
+  if (!origin) return result;
+  for (const it of [result, ...result]) {
+    if (Object(it) === it) rootOrigins.set(it, { table, origin });
+  }
+  return result;
 }
 
 /**
- * Finds the stripped fields in a value that was read from `table`. They never move to another.
- * @param {any} value @param {string} table @param {string[]} path @returns {Unknown[]}
+ * Pairs an array's elements with their origins: first the unchanged ones, then those that have
+ * moved. Any other element is taken for a changed form of the one that was in its place.
+ * @param {unknown[]} array @param {Origin[]} origins @returns {(Origin | undefined)[]}
  */
-export function findUnknown(value, table, path = []) {
-  if (!isContainer(value) || typeof value.toJSON === "function") return [];
-  const found = Object.keys(value).flatMap((it) => findUnknown(value[it], table, [...path, it]));
-  if (value[UNKNOWN]?.table !== table) return found;
-  /** @type {{fields: Unknown["fields"], converted: Map<string, string>}} */
-  const { fields, converted } = value[UNKNOWN];
-  const unchanged = [...converted.keys()].filter((it) => tryJson(value[it]) === converted.get(it));
-  const kept = Object.entries(fields).filter(([it]) => !converted.has(it) || unchanged.includes(it));
-  return [...found, { path, fields: Object.fromEntries(kept), unchanged }];
+function matchElements(array, origins) {
+  const texts = array.map(tryJson);
+  const isInPlace = (/** @type {number} */ at) => texts[at] === origins[at]?.text;
+  const moved = origins.filter((_, at) => !isInPlace(at)).reverse();
+  const byText = Map.groupBy(moved, (it) => it.text);
+  return texts.map((text, at) => (!isInPlace(at) && byText.get(text)?.pop()) || origins[at]);
 }
 
-/** Puts stripped fields back into parsed JSON. @param {unknown} value @param {Unknown[]} unknown */
-export function restoreUnknown(value, unknown) {
-  for (const { path, fields, unchanged } of unknown) {
-    const object = path.reduce((/** @type {any} */ it, name) => it?.[name], value);
-    if (!isPlainObject(object)) continue;
-    for (const [name, field] of Object.entries(fields)) {
-      if (Object.hasOwn(object, name) && !unchanged.includes(name)) continue;
-      Object.defineProperty(object, name, { value: field, enumerable: true });
-    }
+/**
+ * The stored forms of the converted parts that are unchanged.
+ * @param {unknown} value @param {Origin | undefined} origin @param {string[]} path
+ * @returns {Retained[]}
+ */
+function unchangedParts(value, origin, path) {
+  if (origin?.elements && Array.isArray(value)) {
+    const origins = matchElements(value, origin.elements);
+    return value.flatMap((it, at) => unchangedParts(it, origins[at], [...path, String(at)]));
   }
-  return value;
+  if (origin?.stored === undefined || tryJson(value) !== origin.text) return [];
+  return [{ path, stored: origin.stored, replaces: true }];
+}
+
+/** @param {any} value @param {string} table @param {string[]} path @returns {Retained[]} */
+function findWithin(value, table, path) {
+  if (!isContainer(value) || typeof value.toJSON === "function") return [];
+  const found = Object.keys(value).flatMap((it) => findWithin(value[it], table, [...path, it]));
+  if (value[RETAINED]?.table !== table) return found;
+  /** @type {Notes} */
+  const { stripped, converted } = value[RETAINED];
+  return found.concat(
+    converted.flatMap(([name, origin]) => unchangedParts(value[name], origin, [...path, name])),
+    stripped.map(([name, stored]) => ({ path: [...path, name], stored, replaces: false })),
+  );
+}
+
+/**
+ * Finds the retained parts of a value that was read from `table`. They never move to another.
+ * @param {any} value @param {string} table @returns {Retained[]}
+ */
+export function findRetained(value, table) {
+  const holders = Array.isArray(value) ? [value, ...value] : [];
+  const root = holders.map((it) => rootOrigins.get(it)).find((it) => it?.table === table);
+  return findWithin(value, table, []).concat(unchangedParts(value, root?.origin, []));
+}
+
+/** Puts retained parts back into parsed JSON. @param {unknown} value @param {Retained[]} parts */
+export function restore(value, parts) {
+  const root = [value];
+  for (const { path, stored, replaces } of parts) {
+    const [names, name] = [["0", ...path].slice(0, -1), path.at(-1) ?? "0"];
+    const parent = names.reduce((/** @type {any} */ it, step) => it?.[step], root);
+    if (!isContainer(parent) || (Object.hasOwn(parent, name) && !replaces)) continue;
+    Object.defineProperty(parent, name, { value: stored, enumerable: true, configurable: true });
+  }
+  return root[0];
 }

@@ -16,6 +16,7 @@ import { readPage } from "./pages.js";
 import { applied, refusalOf } from "./patches.js";
 import { decodeRows, read, readVersions, settledTime } from "./reads.js";
 import { afterSeen } from "./router.js";
+import { RawJson } from "./values.js";
 
 /** @import { Op, RangeOp } from "./batch.js" */
 /** @import { Limit, Router, TableName } from "./router.js" */
@@ -97,6 +98,12 @@ export class Run {
   /** @param {TableName} table @param {Uint8Array} key */
   async get(table, key) {
     return (await this.getMany([[table, key]], true))[0];
+  }
+
+  /** The stored JSON of a row, if it has been read. @param {Rows[0]} row */
+  textRead(row) {
+    const content = this.#reads.get(nameOf(row))?.version.content;
+    return content instanceof RawJson ? content.text : undefined;
   }
 
   /** Like `getMany`, with the values decoded. @param {Rows} rows */
@@ -262,23 +269,25 @@ export class Run {
     return (await this.stored([[table, key]]))[0].content;
   }
 
+  /** @param {Op} creation */
+  async #checkCreation(creation) {
+    if (!(await this.#storedFor(creation))) return;
+    throw new Collision(refusalOf(409, "collision", creation, "already exists"));
+  }
+
   /** Leaves one operation for each row, and checks the preconditions of the others. */
   async #resolve() {
     const { buffer } = this;
-    await buffer.check();
+    await buffer.check((creation) => this.#checkCreation(creation));
     for (const [name, { last, changes, write }] of buffer.rows) {
       const creation = write?.op === "create" ? write : buffer.undone.get(name);
       if (creation && buffer.isDeleted(creation)) {
         // The server lets no creation collide in a range that the batch deletes.
-        if (!(await this.#storedFor(creation))) continue;
-        throw new Collision(refusalOf(409, "collision", creation, "already exists"));
-      }
-      if (creation && creation !== write) {
-        const found = this.#reads.get(name)?.version;
-        const why = "cannot create and then delete a row without reading it first";
-        if (!found) throw new Invalid(why);
+        await this.#checkCreation(creation);
+      } else if (creation && creation !== write) {
+        const found = await this.#storedFor(creation);
         // A missing row is now held like any other that was read. Otherwise the creation fails.
-        if (found.content) buffer.rows.set(name, { last, changes, write: creation });
+        if (found) buffer.rows.set(name, { last, changes, write: creation });
         else buffer.rows.delete(name);
       } else if (changes.length + Number(Boolean(write)) > 1) {
         const { table, key, expires } = last;

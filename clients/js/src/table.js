@@ -12,6 +12,7 @@ import { countIn } from "./range-reads.js";
 import { read, readCount, readLatest, readMany, settledTime } from "./reads.js";
 import { Scan } from "./scan.js";
 import { createIndex, dropIndex } from "./schema.js";
+import { keepSpelling } from "./spelling.js";
 import { asOptions, checkOptions, checkReadOptions } from "./values.js";
 import { Binary, bodyOf, conditionOf, expiryOf } from "./values.js";
 import { mergePatchOf, microsOf, patchOf, rowOf, suffixOf, whole } from "./values.js";
@@ -131,7 +132,8 @@ export class Table {
    * @param {K} key @param {T | Input | RawJson} value @param {WriteOptions} [options]
    */
   async put(key, value, options = {}) {
-    return this.#replace("PUT", key, encodeValue(this, value), options);
+    const content = keepSpelling(encodeValue(this, value), value, Object(options?.unchanged).text);
+    return this.#replace("PUT", key, content, options);
   }
 
   /**

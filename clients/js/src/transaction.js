@@ -14,6 +14,7 @@ import { countIn } from "./range-reads.js";
 import { positive } from "./router.js";
 import { Run } from "./run.js";
 import { Scan } from "./scan.js";
+import { keepSpelling } from "./spelling.js";
 import { asOptions, checkOptions, expiryOf, rowOf } from "./values.js";
 import { Backoff, now, sleep } from "./waiting.js";
 
@@ -127,7 +128,8 @@ export class Transaction {
    */
   put(table, key, value, options = {}) {
     const expires = expiryOf(checkOptions(options, "expires").expires);
-    const content = encodeValue(checkTable(table), value);
+    const encoded = encodeValue(checkTable(table), value);
+    const content = keepSpelling(encoded, value, this.#run.textRead([table, keyBytes(key)]));
     this.#write("update", table, key, { content, expires });
   }
 

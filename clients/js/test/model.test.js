@@ -169,3 +169,39 @@ test("a converted field keeps its stored form unless it is changed", async (t) =
   await typed.put("a", value);
   assert.deepEqual((await raw.get("a")).value, { ...stored, born: "1991-05-17T00:00:00.000000Z" });
 });
+
+test("a read-modify-write keeps whatever a model converts or strips", async (t) => {
+  const db = await connect((await solo(t)).http);
+  const [n, day, old] = [z.number(), z.coerce.date(), z.object({ k: z.literal("old") })];
+  const [first, second, epoch] = ["2026-01-01", "2026-01-02", "1970-01-01T00:00:00.000000Z"];
+  const append = (list) => [...list, new Date(0)];
+  const rewrite = async (model, stored, change) => {
+    const [raw, typed] = [db.table(1), db.table(1, { model })];
+    await raw.put("a", stored);
+    await typed.put("a", change((await typed.get("a")).value));
+    return (await raw.get("a")).value;
+  };
+  const tags = z.array(z.enum(["a", "b"]).catch("a"));
+  for (const [field, stored, change = (it) => it, expected = stored] of [
+    [old.nullable().catch(null), { k: "new", v: 1 }],
+    [old.nullable().catch(null), { k: "new" }, () => ({ k: "old" }), { k: "old" }],
+    [old.optional().catch(undefined), { k: "new" }],
+    [z.array(old).catch([]), [{ k: "new" }]],
+    [z.object({}), { unknown: 1 }],
+    [z.tuple([day, z.object({ a: n })]), [first, { a: 1, unknown: 2 }]],
+    [z.array(day), [first, second], append, [first, second, epoch]],
+    [z.array(day), [first, second], (it) => append(it).reverse(), [epoch, second, first]],
+    [z.array(z.array(day)), [[first]], (it) => it.map(append), [[first, epoch]]],
+    [tags, ["x", "y"], (it) => [...it.with(0, "b"), "b"], ["b", "y", "b"]],
+    [tags, ["x", "a"], (it) => [...it, "a"], ["x", "a", "a"]],
+  ]) {
+    const model = z.object({ n, field });
+    const update = (it) => ({ ...it, n: 2, field: change(it.field) });
+    const written = await rewrite(model, { n: 1, field: stored }, update);
+    assert.deepEqual(written, { n: 2, field: expected });
+  }
+  assert.deepEqual(await rewrite(z.array(day), [first], append), [first, epoch]);
+  const migrating = z.preprocess((it) => ({ n: it.old ?? it.n }), z.object({ n }));
+  const migrated = await rewrite(migrating, { x: 1, old: 1, y: 2 }, (it) => ({ ...it, n: 2 }));
+  assert.deepEqual(migrated, { n: 2, x: 1, y: 2 });
+});

@@ -126,13 +126,15 @@ test("ranges on one server", async (t) => {
             }
           })
           .catch((error) => error);
-        if (key === "create,delete/k") assert.equal(error.name, "Invalid");
+        if (before && sequence[0] === "create") assert.equal(error?.name, "Collision", key);
         else if (isRefusal(states.at(-1))) assert.ok([404, 409].includes(error?.status), key);
         else assert.equal(error, undefined, key);
         assert.deepEqual((await rooms.get(key)).value, error ? before : states.at(-1), key);
       };
       const afterReads = pairs.map((pair) => ["get", ...pair]);
-      await Promise.all([...pairs, ...afterReads, ["create", "clear", "create"]].map(check));
+      const afterUndoing = names.map((name) => ["create", "delete", name]);
+      const triples = [...afterReads, ...afterUndoing, ["create", "clear", "create"]];
+      await Promise.all([...pairs, ...triples].map(check));
     });
   }
 

@@ -5,6 +5,7 @@ import { readFileSync } from "node:fs";
 import { test } from "node:test";
 import { runInNewContext } from "node:vm";
 import { Worker } from "node:worker_threads";
+import { z } from "zod";
 import { Binary, ExactNumber, RawJson, connect } from "../src/index.js";
 import { contentOf, microsOf, valueOf } from "../src/values.js";
 import { solo } from "./peers.js";
@@ -55,7 +56,7 @@ test("a value without a faithful form is rejected at any depth", () => {
     ...[new (class User {})(), Object.create({ inherited: 1 }), new Date(NaN), circular],
     ...[NaN, -Infinity, Symbol(), () => 1, [undefined], new Array(1)],
     ...[...strings, ...strings.map((name) => ({ [name]: 1 }))],
-    structuredClone(new ExactNumber("1e400")),
+    ...[structuredClone(new ExactNumber("1e400")), Math, { [Symbol()]: 1 }],
   ]) {
     for (const outer of [value, { a: [value] }]) rejects(outer);
   }
@@ -148,4 +149,38 @@ test("a timestamp in milliseconds is rejected", () => {
   assert.throws(() => microsOf("sent", now), { name: "Invalid", message: /milliseconds/ });
   for (const time of [new Date(now), 1000 * now]) assert.equal(microsOf("sent", time), 1000 * now);
   assert.equal(microsOf("since", 0), 0);
+});
+
+test("an unchanged number keeps its spelling", async (t) => {
+  const db = await connect((await solo(t)).http);
+  const table = db.table(1);
+  const modelled = db.table(1, { model: z.object({ n: z.number(), p: z.number() }) });
+  const numbers = '"p":19.90,"l":[1.0,-0.0,-0,1E3,0.0000001,9007199254740992,1e400]';
+  const stored = `{"n":1,${numbers}}`;
+  const increment = (target) => async (tx) => {
+    const { value } = await tx.get(target, "k");
+    tx.put(target, "k", { ...value, n: 2 });
+  };
+  for (const change of [
+    increment(table),
+    increment(modelled),
+    (tx) => [tx.patch(table, "k", { a: null }), tx.add(table, "k", 1, { at: "/n" })],
+    (tx) => [tx.patch(table, "k", new RawJson(stored)), tx.patch(table, "k", { n: 2 })],
+    (tx) => [tx.put(table, "k", new RawJson(stored)), tx.patch(table, "k", { n: 2 })],
+  ]) {
+    await table.put("k", new RawJson(stored));
+    await db.transact(change);
+    assert.equal((await table.get("k")).text, `{"n":2,${numbers}}`, String(change));
+  }
+  for (const [text, value, expected] of [
+    ["-0.0", -0, "-0.0"],
+    ["[-0]", [-0], "[-0]"],
+    ["[1.0,-0.0,2.0,3.0]", [1, 0, 2.5, new ExactNumber("3")], "[1.0,0,2.5,3]"],
+    ["1.0", new RawJson("1"), "1"],
+    ["9007199254740993.0", 2 ** 53, "9.007199254740992e+15"],
+  ]) {
+    await table.put("k", new RawJson(text));
+    await table.put("k", value, { unchanged: await table.get("k") });
+    assert.equal((await table.get("k")).text, expected);
+  }
 });

@@ -269,6 +269,10 @@ def _unpack_key(message: _Message) -> str | bytes:
     return base64.b64decode(message["keyBase64"]) if "keyBase64" in message else str(message["key"])
 
 
+def _row_name(table: str, key: Key) -> tuple[str, bytes]:
+    return table, key if isinstance(key, bytes) else str(key).encode(errors="surrogatepass")
+
+
 def _addressed(name: str, data: object, key: Key | None, content_type: str | None) -> _Message:
     return {"name": name, **({} if key is None else _pack_key(key)), **_pack(data, content_type)}
 
@@ -470,6 +474,8 @@ class Db:
         self._open: _Attempt | None = attempt
         self._seed = f"{attempt.seed}/{step}"
         self._random: random.Random | None = None
+        # For the rows that were read, because a `str` or changed bytes have no media type.
+        self._media_types: dict[tuple[str, bytes], str | None] = {}
 
     @property
     def _attempt(self) -> _Attempt:
@@ -490,7 +496,25 @@ class Db:
 
     def get(self, table: str, key: Key) -> Any:
         """The value of a row, or None."""
-        return _unpack(self._attempt.ask("get", {"table": table, **_pack_key(key)}))
+        row = self._attempt.ask("get", {"table": table, **_pack_key(key)})
+        return self._unpack_row(table, key, row)
+
+    def _unpack_row(self, table: str, key: Key, row: _Message) -> Any:
+        self._media_types[_row_name(table, key)] = row.get("contentType")
+        return _unpack(row)
+
+    def _unpack_rows(self, table: str, rows: list[_Message]) -> list[Row]:
+        keyed = ((_unpack_key(row), row) for row in rows)
+        return [Row(key, self._unpack_row(table, key, row)) for key, row in keyed]
+
+    def _pack_row(self, table: str, key: Key, value: object, content_type: str | None) -> _Message:
+        name = _row_name(table, key)
+        if content_type is None and isinstance(value, str | bytes | bytearray | memoryview):
+            content_type = getattr(value, "content_type", None) or self._media_types.get(name)
+        message = _pack(value, content_type)
+        if name in self._media_types:
+            self._media_types[name] = content_type
+        return message
 
     def put(
         self,
@@ -501,8 +525,11 @@ class Db:
         expires_in: str | None = None,
         content_type: str | None = None,
     ) -> None:
-        """Writes a row. `expires_in` is a TTL such as "30m"."""
-        self._write("put", table, key, _pack(value, content_type), expires_in)
+        """Writes a row. `expires_in` is a TTL such as "30m".
+
+        Text or bytes keep the media type of a row that the transaction has read, by default.
+        """
+        self._write("put", table, key, self._pack_row(table, key, value, content_type), expires_in)
 
     def create(
         self,
@@ -514,7 +541,8 @@ class Db:
         content_type: str | None = None,
     ) -> None:
         """Writes a row that must not exist yet."""
-        self._write("create", table, key, _pack(value, content_type), expires_in)
+        content = self._pack_row(table, key, value, content_type)
+        self._write("create", table, key, content, expires_in)
 
     def delete(self, table: str, key: Key) -> None:
         """Deletes a row."""
@@ -537,7 +565,7 @@ class Db:
         """Reads a range of rows. With `phantoms="allowed"`, an insert into it is no conflict."""
         question = _range(table, start, end, prefix) | _present(limit=limit, phantoms=phantoms)
         rows = self._attempt.ask("scan", question)["rows"]
-        return [Row(_unpack_key(row), _unpack(row)) for row in rows]
+        return self._unpack_rows(table, rows)
 
     def count(
         self,
@@ -588,7 +616,7 @@ class Db:
                 raise TypeError(f"a query takes {accepted}, not {it!r}")
         options = _present(limit=limit, reverse=reverse or None, phantoms=phantoms, **bounds)
         rows = self._attempt.ask("query", {"table": table, "index": index, **options})["rows"]
-        return [Row(_unpack_key(row), _unpack(row)) for row in rows]
+        return self._unpack_rows(table, rows)
 
     def secret(self, name: str) -> str:
         """The value of one of the app's secrets. Raises `Error` if the secret is not set."""

@@ -109,6 +109,26 @@ def test_bytes_keep_their_type():
     assert bodies[3] == {"replies": [{"value": "é"}, {"base64": "AAE=", "contentType": "a/b"}]}
 
 
+def test_a_changed_row_keeps_its_media_type():
+    app = skein_app.App("shop")
+
+    @app.handler
+    def change(_, db):
+        text, [(key, data)] = db.get("t", 1), db.scan("t")
+        db.put("t", b"1", text + "x")
+        db.put("t", key, data + b"x")
+        db.put("t", key, skein_app.Bytes(b"", "c/d"))
+        db.put("other", 1, text)
+        db.put("t", 1, {})
+        db.put("t", 1, text)
+
+    rows = {"rows": [{"keyBase64": "/w==", "base64": "AA==", "contentType": "a/b"}]}
+    bodies = serve(app, call("change", 0), {"base64": "PGI+", "contentType": "text/html"}, rows)
+    writes = bodies[4]["write"]
+    assert [it.get("contentType") for it in writes] == ["text/html", "a/b", "c/d", None, None, None]
+    assert [it["base64"] for it in writes[:2]] == ["PGI+eA==", "AHg="]
+
+
 def test_a_workflow_skips_steps_and_cannot_catch_a_failed_attempt():
     app = skein_app.App("shop")
 

@@ -7,6 +7,7 @@
 const { parse, stringify } = JSON
 const WRITE = 0, EMIT = 1, REPLIES = 2
 const SETTINGS = ["table", "on", "allow", "limits"] // the exports that are not handlers
+const NUMBERS_WRITTEN_MAX = 1000
 
 let native // the functions of `script.rs`
 const handlers = new Map()
@@ -16,7 +17,8 @@ let ahead = {} // responses that came with the call and are still valid
 const uncaught = new Map() // rejected promises without a handler, with their reasons and steps
 const bugs = new WeakSet() // errors for invalid requests and values
 const doublesRead = new Set() // the long doubles that this call has received
-let lastDigits // the last long number that `JSON.stringify` has written
+const numbersWritten = new Set() // the long numbers that `JSON.stringify` has written outside steps
+const mediaTypes = new Map() // of the rows that this transaction has read, unless they are JSON
 let exact // the lossless JSON of the JavaScript client
 let races // the exports of `races.js`, if the app has workflows
 
@@ -72,6 +74,32 @@ function parsed(message) {
     for (const member of Object.values(part)) parts.push(member)
   }
   return parts[0]
+}
+
+/** Records a number if it is long. A step has its own set, because a replay skips its code. */
+function noteWritten(digits) {
+  if (digits.length < 16 && !/e/i.test(digits)) return
+  const numbers = run?.step?.numbersWritten ?? numbersWritten
+  if (numbers.size < NUMBERS_WRITTEN_MAX) numbers.add(digits)
+}
+
+/** Whether a text may have one of the numbers. A full set stands for any number. */
+function hasAnyOf(numbers, text) {
+  if (numbers === undefined || numbers.size === 0) return false
+  if (numbers.size === NUMBERS_WRITTEN_MAX) return true
+  return (text.match(/-?\d[\d.eE+-]{4,}/g) ?? []).some(it => numbers.has(it))
+}
+
+/** `JSON.parse`, which is exact for a text that has a long number from `JSON.stringify`. */
+function parseCopy(text, reviver) {
+  const isCopy = typeof text === "string" &&
+    (hasAnyOf(numbersWritten, text) || hasAnyOf(run?.step?.numbersWritten, text))
+  if (!isCopy) return parse(text, reviver)
+  if (typeof reviver !== "function") return parsed(text)
+  return parse(text, function (name, value, context) {
+    const source = typeof value === "number" && context?.source
+    return reviver.call(this, name, source ? parsed(source) : value, context)
+  })
 }
 
 /** Encodes a value as JSON fields. */
@@ -153,8 +181,23 @@ function unpackKey(message) {
   return message.keyBase64 === undefined ? message.key : Uint8Array.fromBase64(message.keyBase64)
 }
 
-function unpackRows(response) {
-  return response.rows.map(it => ({ key: unpackKey(it), value: unpack(it) }))
+/** Identifies a row, whether its key is given as text, a number or bytes. */
+function rowName(table, key) {
+  return `${table} ${key instanceof Uint8Array ? key.toBase64() : native.encodeText(`${key}`)}`
+}
+
+/** The value of a row. Records its media type, which a string or changed bytes do not carry. */
+function unpackRow(table, key, message) {
+  if (message.contentType) mediaTypes.set(rowName(table, key), message.contentType)
+  else if (mediaTypes.size > 0) mediaTypes.delete(rowName(table, key))
+  return unpack(message)
+}
+
+function unpackRows(table, response) {
+  return response.rows.map(it => {
+    const key = unpackKey(it)
+    return { key, value: unpackRow(table, key, it) }
+  })
 }
 
 function row(table, key) {
@@ -243,8 +286,12 @@ function write(op, table, key, value, options) {
   ahead.row = undefined
   checkOptions(options, "contentType", "expiresIn")
   const expiry = optional("expiresIn", options?.expiresIn?.toString())
-  const content = pack(value, options?.contentType, encodeInRow)
-  native.add(WRITE, `{"op":"${op}",${row(table, key)},${content}${expiry}}`)
+  const address = row(table, key), name = mediaTypes.size > 0 && rowName(table, key)
+  let contentType = options?.contentType
+  if (value instanceof Uint8Array) contentType ??= value.contentType ?? mediaTypes.get(name)
+  else if (typeof value === "string" && contentType === undefined) contentType = mediaTypes.get(name)
+  native.add(WRITE, `{"op":"${op}",${address},${pack(value, contentType, encodeInRow)}${expiry}}`)
+  if (mediaTypes.has(name)) mediaTypes.set(name, contentType)
 }
 
 /** The fields of a request for a key range. A missing prefix would select other tenants' rows. */
@@ -282,7 +329,7 @@ class Db {
     check(this)
     checkOptions(options)
     const known = table === ahead.table && key === this.#key && take("row")
-    return unpack(known || ask(`"get":{${row(table, key)}}`))
+    return unpackRow(table, key, known || ask(`"get":{${row(table, key)}}`))
   }
 
   put(table, key, value, options) {
@@ -308,7 +355,8 @@ class Db {
     const hasOnlyOptions = arguments.length === 2 && isPlainObject(from) && !(from instanceof exact.ExactNumber)
     if (hasOnlyOptions) checkOptions(from, "prefix", "from", "to", "limit", "phantoms")
     else checkOptions(options, "phantoms")
-    return unpackRows(ask(`"scan":{${range(table, hasOnlyOptions ? from : { ...options, from, to, limit })}}`))
+    const members = range(table, hasOnlyOptions ? from : { ...options, from, to, limit })
+    return unpackRows(table, ask(`"scan":{${members}}`))
   }
 
   count(table, options) {
@@ -347,7 +395,7 @@ class Db {
     }
     members += optionalCount("limit", options.limit) + optional("phantoms", options.phantoms)
     members += optionalOfType("boolean", "reverse", options.reverse)
-    return unpackRows(ask(`"query":{${members}}`))
+    return unpackRows(table, ask(`"query":{${members}}`))
   }
 
   secret(name) {
@@ -408,6 +456,7 @@ function transact(call, step, f) {
     )
   } finally {
     openDb = undefined
+    mediaTypes.clear()
   }
 }
 
@@ -529,6 +578,7 @@ function enqueueStep(flow, name, f, options, mayFetch) {
       if (response.error !== undefined) throw stepFailure(`${name}`, response)
       if (response.done) return resolve(unpack(response))
       run.step = { resolve, mayFetch, number, requests: [], racesBefore: races.racesInSteps }
+      run.step.numbersWritten = new Set()
       races.suspend()
       run.step.state = watch(f)
     },
@@ -739,17 +789,15 @@ export function connect(functions) {
   for (const { prototype } of [BigInt, exact.ExactNumber]) {
     Object.defineProperty(prototype, "toJSON", {
       value() {
-        return JSON.rawJSON((lastDigits = String(this)))
+        const digits = String(this)
+        noteWritten(digits)
+        return JSON.rawJSON(digits)
       },
       writable: true,
     })
   }
   // Otherwise `JSON.parse(JSON.stringify(row))`, a common way to copy, would round that number.
-  JSON.parse = (text, reviver) => {
-    const isCopy = lastDigits !== undefined && typeof text === "string" && text.includes(lastDigits)
-    lastDigits = undefined
-    return isCopy && typeof reviver !== "function" ? parsed(text) : parse(text, reviver)
-  }
+  JSON.parse = (text, reviver) => parseCopy(text, reviver)
   // Otherwise bytes within JSON would become an object with a field for each byte.
   Object.defineProperty(Uint8Array.prototype, "toJSON", {
     value() {
@@ -820,7 +868,6 @@ export function begin(message) {
 export function advance() {
   const { step, state } = run
   races.idle()
-  lastDigits = undefined // a replay skips the code of steps
   if (run.stopped) return ""
   if (run.misuse) throw run.misuse
   if (state.failed) throw state.value
@@ -873,6 +920,8 @@ export function isBug(error) {
 /** Ends a call. */
 export function close() {
   if (run) races.end()
-  run = openDb = lastDigits = undefined
+  run = openDb = undefined
   doublesRead.clear()
+  numbersWritten.clear()
+  mediaTypes.clear()
 }

@@ -29,6 +29,61 @@ fn changing_one_field_changes_no_other() {
 }
 
 #[test]
+fn every_copy_through_json_keeps_long_numbers() {
+    let mut worker = Worker::start(
+        "export function f(count, db) {
+          const others = Array.from({ length: count }, (_, at) => 2n ** 60n + BigInt(at))
+          JSON.stringify(others)
+          const value = { x: new ExactNumber('0.12345678901234567890123') }
+          const texts = [JSON.stringify(value), JSON.stringify(value)]
+          JSON.parse('1')
+          return [...texts.map(it => JSON.parse(it)), JSON.parse(texts[0], (_, it) => it)].map(it => `${it.x}`)
+        }",
+    );
+    let digits = "0.12345678901234567890123";
+    for count in [0, 1001] {
+        assert_eq!(worker.call("f", json!(count)), json!({"reply": [digits, digits, digits]}));
+    }
+}
+
+#[test]
+fn a_step_does_not_affect_how_its_workflow_parses() {
+    let mut worker = crate::workflow(
+        "const text = JSON.stringify(2n ** 60n)
+        await flow.step('a', () => typeof JSON.parse(JSON.stringify(2n ** 61n)))
+        return [typeof JSON.parse(text), typeof JSON.parse(`${2n ** 61n}`)]",
+    );
+    worker.call("f", json!(0));
+    assert_eq!(worker.round_trip(json!({})), json!({"done": {"value": "bigint"}}));
+    assert_eq!(worker.round_trip(json!({})), json!({"reply": ["bigint", "number"]}));
+}
+
+#[test]
+fn a_changed_row_keeps_its_media_type() {
+    let mut worker = Worker::start(
+        "export function f(_, db) {
+          const text = db.get('t', 1), [{ key, value }] = db.scan('t', {})
+          db.put('t', Uint8Array.of(49), text + 'x')
+          db.put('t', key, value.slice())
+          db.put('t', key, 'x', { contentType: 'c/d' })
+          db.put('other', 1, text)
+          db.put('t', 1, {})
+          db.put('t', 1, text)
+        }
+        export const g = (_, db) => db.put('t', Uint8Array.of(255), 'x')",
+    );
+    worker.call("f", json!(0));
+    worker.round_trip(json!({"base64": "PGI+", "contentType": "text/html"}));
+    let report =
+        worker.round_trip(json!({"rows": [{"keyBase64": "/w==", "base64": "AA==", "contentType": "a/b"}]}));
+    let types: Vec<_> =
+        report["write"].as_array().unwrap().iter().map(|it| it["contentType"].as_str()).collect();
+    assert_eq!(types, [Some("text/html"), Some("a/b"), Some("c/d"), None, None, None]);
+    assert_eq!(report["write"][0]["base64"], "PGI+eA==");
+    assert_eq!(worker.call("g", json!(0))["write"][0]["value"], "x");
+}
+
+#[test]
 fn a_value_without_a_faithful_form_is_rejected() {
     let mut worker = Worker::start("export const f = (code, db) => db.put('t', 'k', eval(`(${code})`))");
     for (code, error) in [

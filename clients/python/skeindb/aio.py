@@ -266,8 +266,9 @@ class Client:
                 try:
                     with joining.inside(self._peers, tx):
                         result = await function(tx)
-                except Exception:
+                except Exception as error:
                     if not attempts.excuses(run):
+                        await perform(run.raise_earlier(error))
                         raise
                 else:
                     await perform(attempts.give_way(run))

@@ -320,8 +320,9 @@ class Client:
                 try:
                     with joining.inside(self._peers, tx):
                         result = function(tx)
-                except Exception:
+                except Exception as error:
                     if not attempts.excuses(run):
+                        _perform(run.raise_earlier(error))
                         raise
                 else:
                     if hasattr(result, "__await__"):

@@ -14,7 +14,7 @@ SEQUENCES = [
     (*first, *rest)
     for first in ((), ("get",))
     for rest in [*product(ALL, repeat=2), *product(BASIC, repeat=3)]
-]
+] + [("create", "delete", it) for it in ALL]
 
 
 class Refusal(Exception):
@@ -68,15 +68,13 @@ def test_merged_operations_keep_their_preconditions(db, table, before, part):
         after, steps = dict(rows), [(name, key, number) for number, name in enumerate(sequence)]
         try:
             expected = [modelled(after, *step) for step in steps]
-        except Refusal:
-            expected = None
+        except Refusal as refusal:
+            expected, kind = None, str(refusal)
         try:
             read = db.transact(lambda tx, steps=steps: [perform(tx, table, *it) for it in steps])
         except skeindb.Refused as error:
             assert expected is None and error.status in (404, 409), sequence
-        except skeindb.Invalid:
-            writes = [it for it in sequence if it != "get"]
-            assert "create" in writes and writes[-1] == "delete" and sequence[0] != "get"
+            assert error.kind == kind or sequence[0] != "create", sequence
         else:
             assert read == expected, sequence
             rows = after
@@ -141,6 +139,19 @@ def test_an_own_update_has_the_result_of_the_server(db, table, value, change):
 
     table.put("stored", skeindb.Blob(value.encode(), "application/json"))
     assert db.transact(run) == outcome(table, "stored")
+
+
+def test_updates_of_an_own_write_keep_the_spelling_of_numbers(db, table):
+    def run(tx):
+        tx.put(table, "a", skeindb.Blob(b'{"p":19.90,"e":1e3,"n":1}', "application/json"))
+        tx.add(table, "a", at="/n")
+        for key in "a", "b":
+            tx.patch(table, key, {"q": skeindb.ExactFloat("21.50")}, create=True)
+            tx.patch(table, key, {"r": 1}, create=True)
+
+    db.transact(run)
+    assert table.get("a").raw.data == b'{"p":19.90,"e":1e3,"n":2,"q":21.50,"r":1}'
+    assert table.get("b").raw.data == b'{"q":21.50,"r":1}'
 
 
 def test_merged_updates_keep_the_ttl_and_the_order(db, table):

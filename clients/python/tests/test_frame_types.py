@@ -172,7 +172,7 @@ def test_the_objects_of_a_pandas_column_are_not_coerced(table):
 
 ROWS = {
     "a": '{"n":1,"x":1,"id":18446744073709551615,"note":null,"tags":[{"a":1},{"b":null}]}',
-    "b": '{"x":0.1000000000000000055511151231257827,"n":1,"home":{"city":"Oslo"}}',
+    "b": '{"x":0.1000000000000000055511151231257827,"p":19.90,"n":1,"home":{"city":"Oslo"}}',
     "c": '{"n":1,"x":0.5,"note":"hi","home":{"floor":2}}',
 }
 
@@ -230,12 +230,46 @@ def test_fields_without_a_column_are_kept_unless_the_rows_are_replaced(table, co
     assert [it.value for it in table.scan()] == [{"n": 4}] * 3 + [None]
 
 
-def test_hidden_fields_follow_the_elements_of_a_list(table):
-    table.put("a", {"items": [{"n": 1, "sku": "x"}, {"n": 2, "sku": "y"}, {"n": 3, "sku": "z"}]})
-    for numbers, skus in ([3, 7, 1], "zyx"), ([7, 1], "yx"), ([0, 7, 1], [None, "y", "x"]):
-        table.write_frame(pa.table({"key": ["a"], "items": [[{"n": n} for n in numbers]]}))
+@pytest.mark.parametrize(
+    "numbers, skus",
+    [
+        ([1, 7, 3], "xyz"),
+        ([5, 6, 7], "xyz"),
+        ([3, 1], "zx"),
+        ([0, 1, 2, 3], [None, *"xyz"]),
+        *((it, None) for it in ([2, 3, 4], [2, 1, 3], [7, 2], [7, 2, 3, 4], [1, 1, 2, 3])),
+    ],
+)
+def test_hidden_fields_follow_the_elements_of_a_list_or_the_write_fails(table, numbers, skus):
+    table.put("a", old := {"items": [{"n": n, "sku": it} for n, it in enumerate("xyz", 1)]})
+    frame = pa.table({"key": ["a"], "items": [[{"n": n} for n in numbers]]})
+    if skus is None:
+        with pytest.raises(skeindb.Invalid, match="row 'a'.*which element"):
+            table.write_frame(frame)
+        assert table.get("a").value == old
+    else:
+        table.write_frame(frame)
         found = [(it["n"], it.get("sku")) for it in table.get("a").value["items"]]
         assert found == [*zip(numbers, skus, strict=True)]
+
+
+@pytest.mark.parametrize("build", [pa.table, pandas.DataFrame])
+def test_rounded_numbers_follow_the_elements_of_a_list_or_the_write_fails(table, build):
+    def write(stored, items):
+        table.put("a", {"items": stored})
+        table.write_frame(build({"key": ["a"], "items": [items]}))
+        return table.get("a").value["items"]
+
+    big, other, long = 2**64 - 1, 2**60 + 1, skeindb.ExactFloat("0.12345678901234567890123")
+    stored = [{"n": 1, "id": other, "p": 0.5}, {"n": 2, "id": big, "p": long}]
+    edited = write(stored, [{"n": 1, "id": float(big), "p": float(long)}])
+    assert repr(edited) == repr([{"n": 1, "id": big, "p": long}])
+    assert write([big, 0.5, other], [float(other), float(big)]) == [other, big]
+    alike = [{"n": 1, "id": big}, {"n": 2, "id": big - 1}]
+    found = write(alike, [{"n": n, "id": float(big)} for n in (5, 6)])
+    assert [it["id"] for it in found] == [big, big - 1]
+    with pytest.raises(skeindb.Invalid, match="which element"):
+        write(alike, [{"n": n, "id": float(big)} for n in (2, 3)])
 
 
 def test_decimals_and_a_models_defaults_leave_the_stored_forms_alone(db, table):

@@ -63,6 +63,8 @@ def test_a_child_leaves_its_parents_lock_and_server_alone(skein_server, skein_db
         def leave():
             with pytest.raises(skeindb.Invalid, match="forked"):
                 lock.renew()
+            with pytest.raises(skeindb.Invalid, match="forked"):
+                skein_db.transact(lambda tx: tx.hold(lock))
             lock.__exit__(None)
             skein_server.close()
 

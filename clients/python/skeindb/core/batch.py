@@ -190,7 +190,7 @@ def _json_read(key: Key, read: Unchanged) -> Any:
     """The JSON that an earlier read has found in the row, or `None`."""
     if isinstance(read, Row | Version) and key_bytes(read.key) == key_bytes(key):
         with suppress(Decode):
-            return decode(read.raw) if isinstance(read, Row) else read._stored
+            return decode(read.raw, spelled=True) if isinstance(read, Row) else read._stored
     return None
 
 
@@ -212,9 +212,10 @@ def op(
         except (ValueError, RecursionError) as why:
             raise Invalid("value", f"it is not valid JSON: {why}") from None
     raw: Blob | None
-    if table._model is not None and kind in ("update", "create"):
+    if kind in ("update", "create"):
         raw = encode(value, table._model, _json_read(key, read or unchanged))
-        check_round_trip(table._model, value, decode(raw))
+        if table._model is not None:
+            check_round_trip(table._model, value, decode(raw))
     else:
         raw = None if kind in ("delete", "hold", "add") else encode(value)
     if kind == "append" and raw and raw.content_type == JSON:

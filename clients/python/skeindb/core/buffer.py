@@ -59,6 +59,11 @@ class Buffer:
             return Pending(write=Op(table, key, "delete"))
         return self.rows.get(name, Pending())
 
+    def creation(self, name: Name) -> Op | None:
+        """The operation that requires the stored row to be missing, if there is one."""
+        write = self.rows.get(name, Pending()).write
+        return write if write and write.kind == "create" else self.undone.get(name)
+
     def within(self, table: TableName, keys: KeyRange) -> dict[bytes, Pending]:
         return {
             key: it for (name, key), it in self.rows.items() if name == table.name and keys.has(key)

@@ -13,7 +13,6 @@ from __future__ import annotations
 import itertools
 import json
 from collections.abc import Callable, Iterable
-from contextlib import suppress
 from time import monotonic
 from typing import Any, NamedTuple
 
@@ -25,6 +24,7 @@ from .exact_json import from_json
 from .http import Call
 from .jsonable import to_json
 from .models import load
+from .pairing import AmbiguousList
 from .peers import Peers, Topology
 from .values import (
     JSON,
@@ -68,14 +68,14 @@ class EncodedBatch(NamedTuple):
 def _encode_row(table: TableName, it: Op, key_field: str | None, job: str | None) -> bytes:
     """Replaces the value with the output of the table's model, as `put` would store it."""
     if it.raw and table._model is not None:
-        key, given = key_text(it.key), decode(it.raw)
+        key, given = key_text(it.key), decode(it.raw, spelled=True)
         raw = op(table, it.key, "update", load(table._model, key, given, remembers=False)).raw
         if raw and isinstance(given, dict) and isinstance(stored := decode(raw), dict):
             for name in sorted(given.keys() - stored.keys() - {key_field}):
                 if given[name] is not None:
                     raise Invalid("column", f"the model has no field {name!r}; drop or rename it")
         # The input is decoded again, because the model may have modified a nested part of it.
-        if job and raw != encode(load(table._model, key, decode(it.raw), remembers=False)):
+        if job and raw != encode(load(table._model, key, decode(it.raw, True), remembers=False)):
             raise Invalid(
                 "job",
                 "the model generates a different value each time, such as a random ID, so a retry "
@@ -159,9 +159,13 @@ def _respelled_op(respell: Respell, op: bytes, row: Row[Any] | Missing | None) -
     head, found, new = op[:-1].partition(b',"value":')
     if found and isinstance(stored, Blob) and stored.content_type == JSON and new != stored.data:
         # Another client may have stored JSON that this one cannot decode or encode.
-        with suppress(Decode, ValueError, RecursionError):
-            value = respell(from_json(new.decode()), decode(stored))
+        try:
+            value = respell(from_json(new.decode(), spelled=True), decode(stored, spelled=True))
             return b"%s%s%s}" % (head, found, to_json(value).encode())
+        except AmbiguousList as why:
+            raise Invalid("frame", f"in the row {row and row.key!r}, {why}") from None
+        except (Decode, ValueError, RecursionError):
+            pass
     return op
 
 

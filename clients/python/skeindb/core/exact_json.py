@@ -3,21 +3,28 @@
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Callable
 from decimal import Decimal, InvalidOperation
 from typing import Any
 
+from ..errors import Invalid
+
+_NUMBER = re.compile(r"-?(?:0|[1-9][0-9]*)(?:\.[0-9]+)?(?:[eE][-+]?[0-9]+)?")
+
 
 class ExactFloat(float):
-    """A stored number with more digits than a float has. It is written back with all of them.
+    """A number that is written exactly as its text, such as one with more digits than a float.
 
-    `str` returns those digits, so `Decimal(str(number))` is exact. Arithmetic yields plain floats.
+    `str` returns that text, so `Decimal(str(number))` is exact. Arithmetic yields plain floats.
     """
 
     __slots__ = ("_text",)
     _text: str
 
     def __new__(cls, text: str) -> ExactFloat:
+        if not (isinstance(text, str) and _NUMBER.fullmatch(text)):
+            raise Invalid("number", f"expected the text of a JSON number, but got {text!r}")
         self = super().__new__(cls, text)
         self._text = text
         return self
@@ -41,6 +48,16 @@ def parse_float(text: str) -> float:
         return ExactFloat(text)
 
 
+def _parse_spelling(text: str) -> float:
+    number = float(text)
+    return number if repr(number) == text else ExactFloat(text)
+
+
+def is_rounded(number: Any) -> bool:
+    """Whether a plain float would change the value of a decoded number."""
+    return type(number) is not float and type(parse_float(repr(number))) is ExactFloat
+
+
 NUMBERS = (int, float, ExactFloat)
 """The types of a decoded number."""
 
@@ -51,10 +68,16 @@ def _reject_constant(text: str) -> None:
 
 _decode = json.JSONDecoder(parse_constant=_reject_constant).decode
 _decode_exactly = json.JSONDecoder(parse_float=parse_float, parse_constant=_reject_constant).decode
+_decode_spelled = json.JSONDecoder(
+    parse_float=_parse_spelling, parse_constant=_reject_constant
+).decode
 _DIGITS_AS_ZEROS = bytes.maketrans(b"123456789.E", b"0000000000e")
 
 
-def from_json(text: str) -> Any:
+def from_json(text: str, spelled: bool = False) -> Any:
+    """With `spelled`, a number such as `19.90`, which a float only respells, keeps its text too."""
+    if spelled:
+        return _decode_spelled(text)
     # In a long text, a search for long numbers and exponents is faster than a call per number.
     if 512 < len(text):
         shape = text.encode().translate(_DIGITS_AS_ZEROS)

@@ -39,7 +39,7 @@ ABANDON_SECONDS = 5.0
 
 
 class Lease:
-    """The state of one lock. Only the process that has acquired it may renew or release it."""
+    """The state of one lock. Only the process that has acquired it may use it."""
 
     def __init__(
         self, table: TableName, key: Key, ttl: Duration, timeout: float | timedelta
@@ -153,6 +153,7 @@ class Lease:
 
     def check(self, run: Run, row: Row[object] | Missing) -> None:
         """Checks the lock's row in a transaction by its owner, which renewals do not change."""
+        self.process.check()
         if row.raw == self._owner:
             return
         if self.token <= row.read_time:

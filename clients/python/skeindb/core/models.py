@@ -19,7 +19,7 @@ from uuid import UUID
 
 from ..errors import Decode, Invalid
 from . import origins
-from .exact_json import ExactFloat, has_exact_float, parse_float
+from .exact_json import ExactFloat, has_exact_float, is_rounded, parse_float
 from .jsonable import Opaque, is_pydantic, time_text, to_json
 
 Loader = Callable[[Any], Any]
@@ -27,6 +27,7 @@ Loader = Callable[[Any], Any]
 MISMATCH = (ValueError, TypeError, ArithmeticError, RecursionError)
 """The exceptions of a loader or an encoder for a value that does not fit."""
 
+_NUMBERS = float, int, ExactFloat
 _NANOSECONDS = re.compile(r"[.,][0-9]{6}0*[1-9]")
 
 
@@ -43,11 +44,11 @@ def _iso_text(stored: Any) -> str:
 
 
 def _float(stored: Any) -> Any:
-    return parse_float(str(stored)) if type(stored) is int else _expect(stored, float, ExactFloat)
+    return stored if type(stored) is float else parse_float(str(_expect(stored, *_NUMBERS)))
 
 
 def _timedelta(stored: Any) -> timedelta:
-    seconds = Decimal(str(_expect(stored, float, int, ExactFloat)))
+    seconds = Decimal(str(_expect(stored, *_NUMBERS)))
     return timedelta(microseconds=round(seconds.scaleb(6)))
 
 
@@ -112,29 +113,46 @@ def _dataclass(model: Any, known: dict[Any, Loader], remembers: bool) -> Loader:
     return load
 
 
-def _with_decimal_texts(value: Any, stored: Any) -> Any:
-    """Quotes each long number that has been loaded as a `Decimal`."""
-    value = origins.content(value)
+def _with_decimal_texts(value: Any, stored: Any, spelled: bool) -> Any:
+    """Quotes each long number that has been loaded as a `Decimal`; with `spelled`, also `19.90`."""
+    value, inner = origins.content(value), partial(_with_decimal_texts, spelled=spelled)
     if type(stored) is dict:
         parts = origins.members(value, stored)
-        return {name: _with_decimal_texts(parts.get(name), it) for name, it in stored.items()}
+        return {name: inner(parts.get(name), it) for name, it in stored.items()}
     if type(stored) is list and isinstance(value, set | frozenset):
-        return [_with_decimal_texts(next(iter(value), None), it) for it in stored]
+        return [inner(next(iter(value), None), it) for it in stored]
     if type(stored) is list and isinstance(value, origins.SEQUENCES) and len(value) == len(stored):
-        return [*map(_with_decimal_texts, value, stored)]
-    return str(stored) if type(stored) is ExactFloat and isinstance(value, Decimal) else stored
+        return [*map(inner, value, stored)]
+    is_decimal = type(stored) is ExactFloat and isinstance(value, Decimal)
+    return str(stored) if is_decimal and (spelled or is_rounded(stored)) else stored
+
+
+def _with_exact_decimals(instance: Any, stored: Any, spelled: bool) -> Any:
+    """Pydantic's parser rounds a number to a float, but reads the text of a decimal exactly."""
+    if (quoted := _with_decimal_texts(instance, stored, spelled)) != stored:
+        instance = instance.model_validate_json(to_json(quoted))
+        if _with_decimal_texts(instance, stored, spelled) != quoted:
+            raise ValueError("a union of Decimal and str would round a long number; use Decimal")
+    return instance
 
 
 def _pydantic(model: Any, remembers: bool, stored: Any) -> Any:
     instance = model.model_validate_json(to_json(stored))
-    # Pydantic's parser rounds a number to a float, but reads the text of a decimal exactly.
-    if has_exact_float(stored) and (quoted := _with_decimal_texts(instance, stored)) != stored:
-        instance = model.model_validate_json(to_json(quoted))
-        if _with_decimal_texts(instance, stored) != quoted:
-            raise ValueError("a union of Decimal and str would round a long number; use Decimal")
+    if has_exact_float(stored):
+        try:
+            instance = _with_exact_decimals(instance, stored, spelled=True)
+        except MISMATCH:
+            instance = _with_exact_decimals(instance, stored, spelled=False)
     if remembers:
         origins.attach(instance, stored)
     return instance
+
+
+def _sequence(kind: Any, load: Loader, remembers: bool, stored: Any) -> Any:
+    loaded = [*map(load, _expect(stored, list))]
+    if remembers and dict in map(type, stored):
+        loaded = origins.distinguished(loaded, stored)
+    return loaded if kind is list else kind(loaded)
 
 
 def _compile(model: Any, known: dict[Any, Loader], remembers: bool) -> Loader:
@@ -153,7 +171,7 @@ def _compile(model: Any, known: dict[Any, Loader], remembers: bool) -> Loader:
     if origin in (Union, UnionType):
         return partial(_first_match, inner)
     if inner and (origin is list or origin is tuple and ... in arguments):
-        return lambda it: origin(map(inner[0], _expect(it, list)))
+        return partial(_sequence, origin, inner[0], remembers)
     if origin is tuple:
         return lambda it: tuple(load(x) for load, x in zip(inner, _expect(it, list), strict=True))
     if origin is dict and arguments[:1] == (str,):

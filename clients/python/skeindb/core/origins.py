@@ -8,14 +8,15 @@ from __future__ import annotations
 
 import re
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import InitVar, dataclass, fields, is_dataclass
 from datetime import datetime
 from functools import lru_cache, partial
-from typing import Any
+from typing import Any, NamedTuple
 from uuid import UUID
 
-from .jsonable import is_pydantic, jsonable
+from .exact_json import from_json
+from .jsonable import is_pydantic, jsonable, to_json
 
 SEQUENCES = (list, tuple, deque)
 
@@ -25,8 +26,16 @@ _ORIGIN = "_skein_origin"
 _COMPARISONS = "__eq__", "__lt__", "__le__", "__gt__", "__ge__"
 
 
+class NestedOrigin(NamedTuple):
+    """The origin of a dataclass in a pydantic model, which only that model can load again."""
+
+    base: Any
+    """What the model wrote for the instance when it was loaded."""
+    stored: Any
+
+
 def origin_of(value: Any) -> Any:
-    """The JSON that an instance was loaded from, or `None`."""
+    """The JSON that an instance was loaded from, a `NestedOrigin`, or `None`."""
     return getattr(getattr(value, "__pydantic_fields_set__", value), _ORIGIN, None)
 
 
@@ -154,19 +163,78 @@ def members(value: Any, names: dict[str, Any]) -> dict[str, Any]:
     return {}
 
 
-def attach(value: Any, stored: Any) -> None:
-    """Gives each pydantic instance in a freshly loaded value its origin."""
-    if is_pydantic(type(value)):
-        assigned = _FieldsSet(value.__pydantic_fields_set__)
-        assigned._skein_origin = stored
-        object.__setattr__(value, "__pydantic_fields_set__", assigned)
-    if type(stored) is dict:
-        nested = [name for name, it in stored.items() if type(it) in (dict, list)]
-        if nested and (parts := members(content(value), stored)):
+def is_instance(value: Any) -> bool:
+    return is_pydantic(type(value)) or is_dataclass(type(value))
+
+
+def instances(
+    value: Any, json: Any, path: tuple[str, ...] = ()
+) -> Iterator[tuple[Any, Any, tuple[str, ...]]]:
+    """Each instance of a model in a value, with its JSON and the field names that lead to it."""
+    if is_instance(value):
+        yield value, json, path
+    if type(json) is dict:
+        nested = [name for name, it in json.items() if type(it) in (dict, list)]
+        if nested and (parts := members(content(value), json)):
             for name in nested:
-                attach(parts.get(name), stored[name])
-    elif type(stored) is list and isinstance(value := content(value), SEQUENCES):
-        if len(value) == len(stored):
-            for it, origin in zip(value, stored, strict=True):
-                if type(origin) in (dict, list):
-                    attach(it, origin)
+                yield from instances(parts.get(name), json[name], (*path, name))
+    elif type(json) is list and isinstance(value := content(value), SEQUENCES):
+        if len(value) == len(json):
+            for it, part in zip(value, json, strict=True):
+                if type(part) in (dict, list):
+                    yield from instances(it, part, path)
+
+
+def _as_carrier(instance: Any, origin: Any) -> Any:
+    _set_state(copy := _blank(declared_type(instance)), {**_state(instance), _ORIGIN: origin})
+    return copy
+
+
+def distinguished(loaded: list[Any], stored: list[Any]) -> list[Any]:
+    """If one dataclass in a list has an origin, the others need theirs, to be told from it."""
+    if all(origin_of(it) is None for it in loaded):
+        return loaded
+    return [
+        _as_carrier(it, origin) if is_dataclass(it) and origin_of(it) is None else it
+        for it, origin in zip(loaded, stored, strict=True)
+    ]
+
+
+def _with_carriers(value: Any, origins: dict[int, NestedOrigin]) -> Any:
+    """Replaces the dataclass instances whose IDs have an origin, in place where possible."""
+    if is_instance(value):
+        if id(value) in origins:
+            value = _as_carrier(value, origins[id(value)])
+        names = [it for it in _attributes(declared_type(value)).values() if hasattr(value, it)]
+        _set_state(value, {it: _with_carriers(getattr(value, it), origins) for it in names})
+    elif isinstance(value, dict):
+        value.update({name: _with_carriers(it, origins) for name, it in value.items()})
+    elif isinstance(value, list | deque):
+        for position, it in enumerate([*value]):
+            value[position] = _with_carriers(it, origins)
+    elif isinstance(value, tuple):
+        return tuple.__new__(type(value), [_with_carriers(it, origins) for it in value])
+    return value
+
+
+def attach(root: Any, stored: Any) -> None:
+    """Gives each instance in a freshly loaded pydantic instance its origin."""
+    nested = {}
+    for value, origin, _ in instances(root, stored):
+        if is_pydantic(type(value)):
+            assigned = _FieldsSet(value.__pydantic_fields_set__)
+            assigned._skein_origin = origin
+            object.__setattr__(value, "__pydantic_fields_set__", assigned)
+        else:
+            nested[id(value)] = origin
+    if not nested:
+        return
+    try:
+        text = to_json(root)
+    except (TypeError, ValueError):
+        # An instance that cannot be written can still be read.
+        return
+    if text != to_json(stored):
+        dumped = instances(root, from_json(text, spelled=True))
+        bases = {id(it): base for it, base, _ in dumped if id(it) in nested}
+        _with_carriers(root, {it: NestedOrigin(base, nested[it]) for it, base in bases.items()})

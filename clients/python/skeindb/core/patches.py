@@ -66,9 +66,9 @@ def applied(change: Op, raw: Blob | Large | None) -> Blob:
         raise Refused(404, "row-not-found", detail, "")
     if isinstance(raw, Large) or raw and raw.content_type != JSON:
         raise _refused(change, "its value is not JSON")
-    value = decode(raw) if raw else {} if needs_object else 0
+    value = decode(raw, spelled=True) if raw else {} if needs_object else 0
     if change.raw:
-        return encode(_merged(value, decode(change.raw)))
+        return encode(_merged(value, decode(change.raw, spelled=True)))
     path = [it.replace("~1", "/").replace("~0", "~") for it in change.at.split("/")[1:]]
     return encode(_added(change, value, path))
 
@@ -90,7 +90,7 @@ def combined(first: Op, second: Op) -> Op | None:
     if (first.kind, first.at) != (second.kind, second.at):
         return None
     if first.raw and second.raw:
-        patches = decode(first.raw), decode(second.raw)
+        patches = decode(first.raw, spelled=True), decode(second.raw, spelled=True)
         both = patches[0] + patches[1] if first.kind == "patch" else _composed(*patches)
         return None if both is None else first._replace(raw=encode(both))
     assert first.numbers and second.numbers

@@ -7,16 +7,26 @@ members of `stored` that `base` lacks, which are the fields that the model does 
 
 from __future__ import annotations
 
-from collections import defaultdict, deque
+from collections import Counter
 from collections.abc import Hashable, Sequence
-from dataclasses import is_dataclass
 from decimal import Decimal
+from functools import partial
 from typing import Any
 
-from .exact_json import NUMBERS, ExactFloat, encoder, from_json
+from .exact_json import NUMBERS, ExactFloat, encoder, from_json, is_rounded
 from .jsonable import is_pydantic, jsonable, to_json
 from .models import MISMATCH, loader
-from .origins import SEQUENCES, content, declared_type, members, origin_of
+from .origins import (
+    SEQUENCES,
+    NestedOrigin,
+    content,
+    declared_type,
+    instances,
+    is_instance,
+    members,
+    origin_of,
+)
+from .pairing import Path, counterparts
 
 _ABSENT: Any = object()
 
@@ -34,7 +44,7 @@ def _with_numbers(merged: Any) -> Any:
 
 
 def _plain(value: Any) -> Any:
-    return from_json(to_json(value))
+    return from_json(to_json(value), spelled=True)
 
 
 def _is_same(one: Any, other: Any) -> bool:
@@ -64,13 +74,12 @@ def _is_own_base(value: Any, new: Any, stored: Any) -> bool:
 
 
 def _merged_with_origin(value: Any, new: Any, model: Any, stored: Any) -> Any:
-    in_pydantic = is_pydantic(type(value))
     base = stored if _is_own_base(value, new, stored) else _reloaded(model, stored)
     if base is not _ABSENT and not _is_same(base, stored):
-        merged = _merged_parts(value, new, base, stored, in_pydantic)
+        merged = _merged_parts(value, new, base, stored)
         if _reloaded(model, merged) == new:
             return merged
-    merged = _merged_parts(value, new, _ABSENT, _ABSENT, in_pydantic)
+    merged = _merged_parts(value, new, _ABSENT, _ABSENT)
     if type(stored) is type(base) is type(merged) is dict:
         # A validator reads a member that the model does not write, such as a field's old name.
         for name in [it for it in stored if it not in base and it not in merged]:
@@ -79,18 +88,18 @@ def _merged_with_origin(value: Any, new: Any, model: Any, stored: Any) -> Any:
     return merged
 
 
-def _merged(value: Any, new: Any, base: Any, stored: Any, in_pydantic: bool) -> Any:
-    if (origin := origin_of(value)) is not None:
+def _merged(value: Any, new: Any, base: Any, stored: Any) -> Any:
+    if type(origin := origin_of(value)) is NestedOrigin:
+        return _merged_parts(value, new, *origin)
+    if origin is not None:
         return _merged_with_origin(value, new, declared_type(value), origin)
-    # An instance that the program has built replaces the old one. The dataclasses that pydantic
-    # loads have no origin, so they cannot be told from those.
-    if is_pydantic(type(value)) or is_dataclass(value) and not in_pydantic:
-        if not _is_same(new, base):
-            base = stored = _ABSENT
-    return _merged_parts(value, new, base, stored, in_pydantic or is_pydantic(type(value)))
+    # An instance that the program has built replaces the old one.
+    if is_instance(value) and not _is_same(new, base):
+        base = stored = _ABSENT
+    return _merged_parts(value, new, base, stored)
 
 
-def _merged_parts(value: Any, new: Any, base: Any, stored: Any, in_pydantic: bool) -> Any:
+def _merged_parts(value: Any, new: Any, base: Any, stored: Any) -> Any:
     value = content(value)
     if type(new) is dict:
         if not (type(base) is type(stored) is dict):
@@ -104,13 +113,11 @@ def _merged_parts(value: Any, new: Any, base: Any, stored: Any, in_pydantic: boo
                 continue
             else:
                 old = _ABSENT, _ABSENT
-            merged[name] = _merged(parts.get(name), it, *old, in_pydantic)
+            merged[name] = _merged(parts.get(name), it, *old)
         return merged
     if type(new) is list and isinstance(value, SEQUENCES) and len(value) == len(new):
-        return [
-            _merged(part, it, old[0], old[1], in_pydantic)
-            for part, it, old in zip(value, new, _old_elements(new, base, stored), strict=True)
-        ]
+        olds = _old_elements(value, new, base, stored)
+        return [_merged(part, it, *old) for part, it, old in zip(value, new, olds, strict=True)]
     if _is_same(new, base):
         return stored
     if isinstance(value, Decimal) and type(stored) in NUMBERS and type(base) is type(new) is str:
@@ -120,20 +127,45 @@ def _merged_parts(value: Any, new: Any, base: Any, stored: Any, in_pydantic: boo
     return new
 
 
-def counterparts(new: Sequence[Hashable], old: Sequence[Hashable]) -> list[int | None]:
-    """For each element, the position of an equal old one, or else of the next one that is left."""
-    positions: defaultdict[Hashable, deque[int]] = defaultdict(deque)
-    for position, it in enumerate(old):
-        positions[it].append(position)
-    found = [equal.popleft() if (equal := positions.get(it)) else None for it in new]
-    left = sorted(position for equal in positions.values() for position in equal)
-    if len(left) != found.count(None):
-        return found
-    rest = iter(left)
-    return [next(rest) if it is None else it for it in found]
+def _shown(value: Any) -> Hashable:
+    if type(value) is dict:
+        return frozenset((name, repr(it)) for name, it in value.items())
+    return repr(value)
 
 
-def _old_elements(new: list[Any], base: Any, stored: Any) -> list[tuple[Any, Any]]:
+def _hidden(base: Any, stored: Any, carried: set[Path], path: Path = ()) -> tuple[Hashable, ...]:
+    """The fields and digits that the model lacks, except where instances carry their own."""
+    if path in carried:
+        return ()
+    parts: list[tuple[Hashable, Hashable]]
+    if type(base) is type(stored) is dict:
+        parts = [
+            (name, _hidden(base[name], it, carried, (*path, name)) if name in base else repr(it))
+            for name, it in sorted(stored.items())
+        ]
+    elif type(base) is type(stored) is list:
+        parts = [*enumerate(map(partial(_hidden, carried=carried, path=path), base, stored))]
+    else:
+        is_lost = type(base) is float and type(stored) in NUMBERS and is_rounded(stored)
+        return (repr(stored),) if is_lost else ()
+    return tuple(it for it in parts if it[1])
+
+
+def _counterparts(value: Any, new: list[Any], base: list[Any], stored: list[Any]) -> Sequence[Any]:
+    carried = {path for it, _, path in instances(value, new) if origin_of(it) is not None}
+    shown, old = [*map(_shown, new)], [*map(_shown, base)]
+    if () in carried or all(map(is_instance, value)) and set(shown).isdisjoint(old):
+        # An instance has its own origin, or can only succeed an equal one in its place.
+        return [it if it < len(base) else None for it in range(len(new))]
+    hidden = [_hidden(*it, carried) for it in zip(base, stored, strict=True)]
+    if not any(type(it) in (dict, list) for it in base):
+        # A rounded number identifies its digits, unless another one is rounded alike.
+        forms = Counter(it for it, _ in {*zip(old, hidden, strict=True)})
+        hidden = [digits if 1 < forms[it] else () for it, digits in zip(old, hidden, strict=True)]
+    return counterparts(shown, old, hidden)
+
+
+def _old_elements(value: Any, new: list[Any], base: Any, stored: Any) -> list[tuple[Any, Any]]:
     """The base and the stored form of each element."""
     nothing = _ABSENT, _ABSENT
     if not (type(base) is type(stored) is list) or len(base) != len(stored):
@@ -141,7 +173,7 @@ def _old_elements(new: list[Any], base: Any, stored: Any) -> list[tuple[Any, Any
     if stored and all(type(it) in NUMBERS for it in stored) and type(base[0]) is str:
         # An additional decimal takes the form of its neighbours.
         nothing = base[0], stored[0]
-    found = counterparts([*map(repr, new)], [*map(repr, base)])
+    found = _counterparts(value, new, base, stored)
     return [nothing if it is None else (base[it], stored[it]) for it in found]
 
 
@@ -149,7 +181,7 @@ def _convert(value: Any) -> Any:
     converted = jsonable(value)
     if origin_of(value) is None and not is_pydantic(type(value)):
         return converted
-    return _with_numbers(_merged(value, _plain(converted), _ABSENT, _ABSENT, False))
+    return _with_numbers(_merged(value, _plain(converted), _ABSENT, _ABSENT))
 
 
 stored_json = encoder(_convert)

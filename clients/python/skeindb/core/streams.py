@@ -123,15 +123,16 @@ def count(peers: Peers, query: Query, deadline: float) -> Steps[tuple[int, int]]
         raise Unusable(f"a peer sent an invalid count: {why!r}") from None
 
 
-def objects(lines: bytes) -> list[Any]:
-    found: list[Any] = from_json((b"[%s]" % lines[:-1].replace(b"\n", b",")).decode())
+def objects(lines: bytes, spelled: bool = False) -> list[Any]:
+    found: list[Any] = from_json((b"[%s]" % lines[:-1].replace(b"\n", b",")).decode(), spelled)
     return found
 
 
 def versions(lines: bytes, query: Query) -> list[Version[Any]]:
     deletions = query.pick != "latest"
     try:
-        return [version_of(row, deletions, query.table._model) for row in objects(lines)]
+        model = query.table._model
+        return [version_of(row, deletions, model) for row in objects(lines, model is not None)]
     except MALFORMED as why:
         raise Unusable(f"a peer sent an invalid row: {why!r}") from None
 
@@ -372,7 +373,8 @@ class Watcher:
 
     def _take(self, lines: bytes) -> None:
         try:
-            for row in objects(lines):
+            model = self._query.table._model
+            for row in objects(lines, model is not None):
                 if "closed" in row:
                     self._query = replace(self._query, since=row["closed"])
                     if self._rows:
@@ -382,8 +384,8 @@ class Watcher:
                 elif "cut" in row:
                     raise Fault(f"the watch was interrupted: {row['cut']}", True)
                 else:
-                    it, since = version_of(row, True), self._query.since
-                    fields = it.key, it.time, it._stored, self._query.table._model, it.deleted
+                    it, since = version_of(row, True, model), self._query.since
+                    fields = it.key, it.time, it._stored, model, it.deleted
                     self._rows.append(Change(*fields, it.author, it.expires, it.idle, since))
         except MALFORMED as why:
             raise Fault(f"a peer sent an invalid row: {why!r}", True) from None

@@ -61,6 +61,7 @@ class Run:
         self.predates_lock = False
         self.owner = Owner("transaction")
         self.done = False
+        self._refusal: tuple[Refused, Op] | None = None
         self._holds: dict[Hold, None] = {}
         self._requests: list[Hold | tuple[TableName, list[bytes]]] = []
         """The completed reads, beginning with the one that has chosen the timestamp."""
@@ -163,40 +164,51 @@ class Run:
 
     def change(self, change: Op) -> None:
         self.check_running()
-        self.buffer.change(change)
+        try:
+            self.buffer.change(change)
+        except Refused as error:
+            if create := self.buffer.creation(change.name):
+                self._refusal = error, create
+            raise
 
     def delete_range(self, deletion: RangeOp) -> None:
         self.check_running()
         self.buffer.delete_range(deletion)
 
     def _row_read(self, table: TableName, key: bytes) -> Unchanged:
-        """The row as the function has last seen it, whose unknown fields a model must keep."""
+        """The row as the function has last seen it, whose unchanged parts must keep their form."""
         name = (table.name, key)
-        if table._model is None or name not in self.reads and name not in self.scanned:
+        if name not in self.reads and name not in self.scanned:
             return None
         stored = self.reads[name][1].raw if name in self.reads else self.scanned[name]
-        raw = self.buffer.pending(table, key).value(stored)
+        pending = self.buffer.pending(table, key)
+        # Only a model needs the result of partial updates, which may be unknown.
+        raw = stored if table._model is None and not pending.write else pending.value(stored)
         return Row(None, key_text(key), raw, 0, 0, None) if raw else None
 
     def range_holds(self) -> list[RangeOp]:
         return [it.part for it in self._holds if it.part]
 
+    def _check_missing(self, create: Op) -> Steps[None]:
+        if (yield from self.stored(create.table, [create.key]))[0].raw:
+            detail = f"The row {key_text(create.key)!r} already exists."
+            raise Collision(409, "collision", detail, "") from None
+
+    def raise_earlier(self, error: BaseException) -> Steps[None]:
+        """Raises `Collision` if `error` is about a row whose creation would have failed."""
+        if self._refusal and self._refusal[0] is error:
+            yield from self._check_missing(self._refusal[1])
+
     def resolve(self) -> Steps[None]:
         """Leaves one operation for each row, and checks the preconditions of the others."""
         buffer = self.buffer
         for name, pending in list(buffer.rows.items()):
-            write = pending.write
-            create = write if write and write.kind == "create" else buffer.undone.get(name)
+            write, create = pending.write, buffer.creation(name)
             if create and buffer.is_deleted(name):
                 # The server lets no creation collide in a range that the batch deletes.
-                if (yield from self.stored(create.table, [create.key]))[0].raw:
-                    detail = f"The row {key_text(create.key)!r} already exists."
-                    raise Collision(409, "collision", detail, "")
+                yield from self._check_missing(create)
             elif create and create is not write:
-                if name not in self.reads:
-                    why = "cannot create and then delete a row without reading it first"
-                    raise Invalid("transaction", why)
-                if self.reads[name][1].raw:
+                if (yield from self.stored(create.table, [create.key]))[0].raw:
                     buffer.rows[name] = Pending(write=create)
                 else:
                     # The row is now held, like any other that was only read.

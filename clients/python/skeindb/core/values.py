@@ -15,6 +15,7 @@ from ..errors import Decode, Invalid
 from .exact_json import from_json
 from .jsonable import Opaque
 from .models import MISMATCH, check_model, load
+from .pairing import AmbiguousList, with_spellings
 from .preserving import replacement_json, stored_json
 
 V = TypeVar("V")
@@ -104,7 +105,7 @@ class Row(Generic[V]):
     @cached_property
     def value(self) -> V:
         """An instance of the table's model, or else decoded JSON, `bytes`, a `Blob` or `Large`."""
-        value: V = load(self._model, self.key, decode(self.raw))
+        value: V = load(self._model, self.key, decode(self.raw, self._model is not None))
         return value
 
     @property
@@ -390,7 +391,7 @@ def condition(unchanged: Row[Any] | Missing | Version[Any] | int) -> int:
 
 
 def encode(value: object, model: Any = None, replaced: Any = None) -> Blob:
-    """`replaced` is the JSON that the row had when it was read through `model`, if known."""
+    """`replaced` is the JSON that the row had when it was read, if known."""
     if isinstance(value, Large):
         raise Invalid("value", "a Large is only a placeholder; use download and upload")
     if isinstance(value, Blob):
@@ -403,8 +404,12 @@ def encode(value: object, model: Any = None, replaced: Any = None) -> Blob:
         try:
             if replaced is None:
                 raw = Blob(stored_json(value).encode(), JSON)
+            elif model is None:
+                raw = Blob(stored_json(with_spellings(value, replaced)).encode(), JSON)
             else:
                 raw = Blob(replacement_json(value, model, replaced).encode(), JSON)
+        except AmbiguousList as why:
+            raise Invalid("value", str(why)) from None
         except MISMATCH as why:
             raise Invalid("value", f"it cannot be encoded as JSON: {why}") from None
     if VALUE_BYTES_MAX < len(raw.data):
@@ -413,13 +418,13 @@ def encode(value: object, model: Any = None, replaced: Any = None) -> Blob:
     return raw
 
 
-def decode(raw: Blob | Large) -> Any:
+def decode(raw: Blob | Large, spelled: bool = False) -> Any:
     if isinstance(raw, Large):
         return raw
     if raw.content_type != JSON:
         return raw.data if raw.content_type == OCTETS else raw
     try:
-        return from_json(raw.data.decode())
+        return from_json(raw.data.decode(), spelled)
     except (ValueError, RecursionError) as why:
         raise Decode(f"cannot decode the value from JSON: {why}") from None
 
@@ -437,7 +442,7 @@ def blob_of(row: dict[str, Any]) -> Blob | Large:
 
 def version_of(row: dict[str, Any], deletions: bool, model: Any = None) -> Version[Any]:
     key = row["key"] if "key" in row else key_text(a2b_base64(row["keyBase64"]))
-    value = decode(blob_of(row)) if row.get("encoded") else row["value"]
+    value = decode(blob_of(row), model is not None) if row.get("encoded") else row["value"]
     deleted = deletions and value is None and "exists" not in row
     author, expires, idle = row.get("author"), row.get("expires"), row.get("idle")
     return Version(key, row["time"] + 0, value, model, deleted, author, expires, idle)

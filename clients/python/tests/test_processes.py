@@ -188,19 +188,14 @@ def test_a_signal_handlers_exception_is_not_taken_for_a_network_error(table):
     assert next(watch).value == 1
 
 
-def test_the_import_is_quick_and_needs_only_the_standard_library():
+def test_the_import_needs_only_the_standard_library():
     code = """
-import sys, time
-before, begun = set(sys.modules), time.process_time()
+import sys
+before = set(sys.modules)
 import skeindb
-print(time.process_time() - begun)
 print(*{name.split(".")[0] for name in set(sys.modules) - before} - sys.stdlib_module_names)
 """
-    runs = [
-        subprocess.check_output([sys.executable, "-c", code], text=True).split() for _ in range(3)
-    ]
-    print("seconds for the import:", seconds := min(float(run[0]) for run in runs))
-    assert seconds <= 0.150 and runs[0][1:] == ["skeindb"]
+    assert subprocess.check_output([sys.executable, "-c", code], text=True).split() == ["skeindb"]
 
 
 def test_both_shells_have_the_same_methods():

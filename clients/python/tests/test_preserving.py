@@ -290,3 +290,25 @@ def test_a_write_that_knows_its_row_keeps_the_spelling_of_plain_floats(db, table
 def test_an_exact_float_is_the_text_of_a_json_number(number):
     with pytest.raises(skeindb.Invalid):
         skeindb.ExactFloat(number)
+
+
+def test_unknown_fields_follow_elements_that_a_validator_sorts(db, table):
+    pydantic = pytest.importorskip("pydantic")
+
+    class Item(pydantic.BaseModel):
+        rank: int
+
+    class Shelf(pydantic.BaseModel):
+        items: list[Item]
+
+        @pydantic.field_validator("items")
+        @classmethod
+        def by_rank(cls, items):
+            return sorted(items, key=lambda it: it.rank)
+
+    table.put("a", {"items": [{"rank": 2, "u": "two"}, {"rank": 1, "u": "one"}]})
+    shelves = db.table(table._id, model=Shelf)
+    shelf = shelves.get("a").value
+    shelf.items[1].rank = 3
+    shelves.put("a", shelf)
+    assert table.get("a").value == {"items": [{"rank": 1, "u": "one"}, {"rank": 3, "u": "two"}]}

@@ -7,8 +7,8 @@ takes no part in comparisons. `preserving` uses it when the instance is written.
 from __future__ import annotations
 
 import re
-from collections import deque
-from collections.abc import Callable, Iterator
+from collections import defaultdict, deque
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import InitVar, dataclass, fields, is_dataclass
 from datetime import datetime
 from functools import lru_cache, partial
@@ -167,6 +167,30 @@ def is_instance(value: Any) -> bool:
     return is_pydantic(type(value)) or is_dataclass(type(value))
 
 
+def _matching(shown: list[dict[str, Any]], stored: list[Any]) -> list[Any]:
+    """For each object, a stored one with the same texts and integers, or else `None`."""
+    objects = [it for it in stored if type(it) is dict]
+    names = [
+        name
+        for name in (shown[0] if shown else ())
+        if all(type(it.get(name)) in (str, int) for it in (*shown, *objects))
+    ]
+    unused: defaultdict[tuple[Any, ...], deque[Any]] = defaultdict(deque)
+    for it in objects if names else ():
+        unused[tuple(map(it.get, names))].append(it)
+    queues = (unused[tuple(map(it.get, names))] for it in shown)
+    return [it.popleft() if it else None for it in queues]
+
+
+def _elements(value: Any, json: list[Any]) -> Iterable[tuple[Any, Any]]:
+    """Pairs the elements of a list with their JSON, even if a validator has sorted them."""
+    if 1 < len(json) and type(json[0]) is dict and all(map(is_instance, value)):
+        found = _matching([members(it, json[0]) for it in value], json)
+        if None not in found:
+            return zip(value, found, strict=True)
+    return zip(value, json, strict=True) if len(value) == len(json) else ()
+
+
 def instances(
     value: Any, json: Any, path: tuple[str, ...] = ()
 ) -> Iterator[tuple[Any, Any, tuple[str, ...]]]:
@@ -179,10 +203,9 @@ def instances(
             for name in nested:
                 yield from instances(parts.get(name), json[name], (*path, name))
     elif type(json) is list and isinstance(value := content(value), SEQUENCES):
-        if len(value) == len(json):
-            for it, part in zip(value, json, strict=True):
-                if type(part) in (dict, list):
-                    yield from instances(it, part, path)
+        for it, part in _elements(value, json):
+            if type(part) in (dict, list):
+                yield from instances(it, part, path)
 
 
 def _as_carrier(instance: Any, origin: Any) -> Any:

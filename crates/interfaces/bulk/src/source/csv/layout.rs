@@ -272,10 +272,13 @@ impl Layout {
 
     /// Whether a record has the names of all columns, but in another order.
     pub fn is_reordered_header(&self, record: &Record) -> bool {
-        let is_name = |cell: Cell<'_>| self.names.iter().any(|it| it.as_bytes() == cell.bytes.trim_ascii());
+        let is_name = |cell: Cell<'_>| {
+            self.names.iter().any(|it| it.as_bytes().eq_ignore_ascii_case(cell.bytes.trim_ascii()))
+        };
         record.cells().len() == self.names.len() && record.cells().all(is_name) && {
-            let names = record.names();
-            names != self.names && self.names.iter().all(|name| names.contains(name))
+            let lower = |names: &[String]| Vec::from_iter(names.iter().map(|it| it.to_ascii_lowercase()));
+            let (names, own) = (lower(&record.names()), lower(&self.names));
+            names != own && own.iter().all(|name| names.contains(name))
         }
     }
 

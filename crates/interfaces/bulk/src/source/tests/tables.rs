@@ -228,7 +228,7 @@ fn the_header_of_a_concatenated_file_is_not_a_row() {
         assert_eq!(rows[1], Err((3, "the line repeats the header".to_owned())));
         assert_eq!(rows[2], ok("2", r#"{"id":"2","a":"y"}"#));
     }
-    for header in ["a,id", "skein:key,a"] {
+    for header in ["a,id", "A,ID", "skein:key,a"] {
         assert_stops(
             "-",
             "--key id",

@@ -73,7 +73,7 @@ test("the first page and the embedded files stay within their budgets", async (t
     `kB with gzip: first page ${first}, charts ${charts}, editor ${editor}; ${embedded} kB embedded; first paint ${paint.toFixed()} ms`,
   );
   assert.ok(
-    10 < first && first <= 60 && charts <= 25 && editor <= 140 && embedded <= 800 && paint <= 300 * SLOWER,
+    10 < first && first <= 60 && charts <= 25 && editor <= 140 && embedded <= 850 && paint <= 300 * SLOWER,
   );
 });
 

@@ -23,6 +23,7 @@ mod header;
 mod meta;
 mod origins;
 mod outcomes;
+mod past_cursor;
 mod pending_ranges;
 mod range_holds;
 mod refill;

@@ -23,14 +23,15 @@ use skein_model::index::Unreserved;
 use skein_model::planted::{self, Bug};
 use skein_model::system_tables::MARKERS;
 use skein_model::{
-    Budget, Cost, OverBudget, Patch, PatchFault, RangeAction, RangeOp, Refusal, RowOp, Slice, TableId,
-    Transaction, Ttl, TxClock, TxId, TxOutcome, Value, VersionInfo, WriteOp,
+    Budget, OverBudget, Patch, PatchFault, RangeAction, RangeOp, Refusal, RowOp, Slice, TableId, Transaction,
+    Ttl, TxClock, TxId, TxOutcome, Value, VersionInfo, WriteOp,
 };
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 mod indexes;
 mod latest;
 mod locks;
+mod observed;
 mod ownership;
 mod ranges;
 mod triggers;
@@ -39,6 +40,7 @@ mod ttl;
 pub use indexes::Indexed;
 pub use latest::Latest;
 pub use locks::{INTENTS_BYTES_MAX, INTENTS_MAX};
+pub use observed::{Changed, Observed};
 pub use ownership::OwnershipCommand;
 pub use ranges::ObservedRange;
 pub use triggers::Fired;
@@ -49,91 +51,6 @@ pub const MEMORY: u64 = 64;
 const CACHED_BYTES_MAX: usize = 128 << 10;
 /// The size of a cached version, excluding its key and value, in bytes.
 const CACHED_ROW_BYTES: usize = 256;
-
-/// The results of a request's store lookup.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Observed {
-    /// The sequence number of the last entry applied before the lookup.
-    pub sequence: u64,
-    /// The transaction's rows, in operation order; empty if the outcome does not depend on them.
-    pub rows: Vec<Latest>,
-    /// The results of the transaction's [patches](WriteOp::Change), keyed by operation position.
-    pub changes: BTreeMap<usize, Changed>,
-    /// The position of the operation at which the transaction exceeded its budget. If set, there
-    /// are no other results.
-    pub over_budget: Option<u32>,
-    /// The triggers fired by the transaction's operations.
-    pub fired: Vec<Fired>,
-    /// The transaction's operations on indexed tables.
-    pub indexed: Vec<Indexed>,
-    /// The positions of replicated writes that had already been received as of `sequence`. If such
-    /// a duplicate loses to another version, nothing is recorded.
-    pub repeated: BTreeSet<usize>,
-    /// The ranges that have a condition, keyed by operation position.
-    pub ranges: BTreeMap<usize, ObservedRange>,
-    /// Whether the cell version allows an attempt to have a deadline.
-    pub allows_deadline: bool,
-}
-
-impl Observed {
-    /// The number of bytes that patches, triggers and indexes may add to the transaction.
-    pub fn bytes(&self) -> usize {
-        let values = self.changes.values().map(|it| it.bytes);
-        values.chain(self.fired.iter().map(|it| it.bytes)).chain(self.indexed.iter().map(|it| it.bytes)).sum()
-    }
-
-    /// The number of index rows and events that the transaction will probably add.
-    pub(crate) fn added_rows(&self) -> usize {
-        self.fired.len() + self.indexed.iter().map(Indexed::changed_rows).sum::<usize>()
-    }
-
-    /// Discards the results, because the transaction has exceeded its budget at this operation.
-    pub(crate) fn reject(&mut self, op: u32) {
-        *self = Observed { sequence: self.sequence, over_budget: Some(op), ..Observed::default() };
-    }
-
-    /// The sequencer's budget for reapplying patches to rows that were written after the lookup.
-    /// The new results may be larger than [`Observed::bytes`], so the budget is zero if the entry
-    /// may be nearly full.
-    fn budget_for_repeats(&self) -> Budget {
-        const BYTES_MAX: usize = 24 << 20;
-        Budget::new(if self.bytes() <= BYTES_MAX { Cost::INLINE } else { Cost::default() })
-    }
-}
-
-/// The result of a patch, computed during the lookup.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Changed {
-    /// The result for the stored value, if there is one.
-    of_stored: Option<Result<Value, PatchFault>>,
-    /// The result of applying the patch to a missing row. Set if the row does not exist or may
-    /// expire.
-    of_missing: Option<Result<Value, PatchFault>>,
-    /// The log space to reserve in addition to the patch itself, in bytes.
-    bytes: usize,
-}
-
-impl Changed {
-    /// Applies a patch to the stored value of a row.
-    pub(crate) fn of(
-        patch: &Patch,
-        stored: Option<&Value>,
-        expires: bool,
-        budget: &mut Budget,
-    ) -> Result<Changed, OverBudget> {
-        let of_stored = stored.map(|stored| patch.apply(Some(stored), budget)).transpose()?;
-        let of_missing = (stored.is_none() || expires).then(|| patch.apply(None, budget)).transpose()?;
-        let mut changed = Changed { of_stored, of_missing, bytes: 0 };
-        let longest = changed.values().map(|it| it.bytes.len() + it.content_type.name().len()).max();
-        changed.bytes = longest.unwrap_or(0).saturating_sub(patch.len());
-        Ok(changed)
-    }
-
-    /// The values that the patch may write.
-    fn values(&self) -> impl Iterator<Item = &Value> {
-        self.of_stored.iter().chain(&self.of_missing).flatten()
-    }
-}
 
 /// The sequencer's response to a request.
 #[derive(Debug, Clone, PartialEq, Eq)]

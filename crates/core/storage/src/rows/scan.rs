@@ -8,6 +8,7 @@
 use super::codec::{self, DecodeError};
 use super::gaps::RUN_MIN;
 use super::origins::{INDEX, IndexEntry, LOSER};
+use super::past_cursor::PastCursor;
 use super::removals::Removals;
 use super::retention::is_forgotten_tombstone;
 use super::{Rows, RowsError, TxRecord, Version, decode_head, decode_past, head_at, past_at, version_at};
@@ -733,66 +734,6 @@ enum Offered {
     RowDone,
     /// The version with this timestamp is selected, but belongs to the next chunk.
     Spent(TxClock),
-}
-
-/// A cursor that reads superseded versions in order from a given position.
-struct PastCursor<'a> {
-    view: &'a dyn View,
-    entries: PartialRange<'a>,
-    next: Option<PartialEntry>,
-}
-
-impl<'a> PastCursor<'a> {
-    fn start(view: &'a dyn View, from: &[u8]) -> PastCursor<'a> {
-        PastCursor {
-            view,
-            entries: view.range_partially(
-                Order::Ascending,
-                Keyspace::Past,
-                (Bound::Included(from), Bound::Unbounded),
-                Box::new(|_, value| value.len <= BLOCK_BYTES_MAX),
-            ),
-            next: None,
-        }
-    }
-
-    /// The next version of the row with this prefix. Skips the versions of earlier rows, and stops
-    /// before those of later rows.
-    fn next_of(
-        &mut self,
-        prefix: &[u8],
-        examined: &mut usize,
-    ) -> Result<Option<(TxClock, PartialEntry)>, RowsError> {
-        /// The number of entries to skip one by one before a new seek becomes cheaper.
-        const SKIPPED_MAX: usize = 64;
-        let mut skipped = 0;
-        loop {
-            let entry = match self.next.take() {
-                Some(entry) => entry,
-                None => match self.entries.next() {
-                    Some(entry) => {
-                        *examined += 1;
-                        entry?
-                    }
-                    None => return Ok(None),
-                },
-            };
-            let Some((found, time)) = codec::split_past_key(&entry.key) else {
-                return Err(RowsError::undecodable(Keyspace::Past, &entry.key, DecodeError::Short));
-            };
-            match found.cmp(prefix) {
-                std::cmp::Ordering::Less => skipped += 1,
-                std::cmp::Ordering::Equal => return Ok(Some((time, entry))),
-                std::cmp::Ordering::Greater => {
-                    self.next = Some(entry);
-                    return Ok(None);
-                }
-            }
-            if skipped == SKIPPED_MAX {
-                *self = PastCursor::start(self.view, prefix);
-            }
-        }
-    }
 }
 
 /// The keys in `Head` of a table's rows from `start` to before `end`.

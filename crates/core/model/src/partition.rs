@@ -24,11 +24,6 @@ impl TableId {
     pub fn separator(self) -> Option<u8> {
         (self.0.wrapping_sub(FIRST_PARTITIONED.0) < PARTITIONED_IDS).then_some(self.0 as u8)
     }
-
-    /// The serial number of a partitioned table.
-    pub fn partitioned_number(self) -> Option<u32> {
-        self.separator().map(|_| ((self.0 - FIRST_PARTITIONED.0) >> 8) as u32)
-    }
 }
 
 /// A key up to and including its first separator, or the whole key if it has none.
@@ -75,7 +70,7 @@ mod tests {
         let acme = row_hash(TableId(0), b"acme/");
         assert_eq!([row_hash(table(0), b"acme/1/2"), row_hash(table(9), b"acme/")], [acme; 2]);
         assert_ne!(row_hash(table(0), b"acme"), acme);
-        assert_eq!((table(9).separator(), table(9).partitioned_number()), (Some(b'/'), Some(9)));
+        assert_eq!((table(9).separator(), table(9).0 - table(0).0), (Some(b'/'), 9 << 8));
         assert!(!table(9).is_reserved() && TableId::partitioned(b'/', 1 << 20).is_none());
     }
 

@@ -5,8 +5,9 @@
 //! and returns a [`WireError`] if the input is malformed.
 //!
 //! ```text
-//! Group        | group: u64 le | from store: u64 le | to store: u64 le | message of the Raft group
-//! | Relay        JSON that the HTTP server defines Catalog      defined by the crate skein-catalog
+//! Group        | group: u64 le | from store: u64 le | to store: u64 le | message of the Raft group |
+//! Relay        JSON that the HTTP server defines
+//! Catalog      defined by the crate skein-catalog
 //! Apps         defined by the crate skein-apps
 //!
 //!              request, in postcard           response, in postcard

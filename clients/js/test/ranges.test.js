@@ -256,7 +256,7 @@ test("ranges on one server", async (t) => {
     assert.equal(await later, "later");
   });
 
-  await t.test("younger transactions give way to one that keeps losing", async () => {
+  await t.test("younger transactions wait for one that keeps losing", async () => {
     const rivals = Array.from({ length: 3 }, () => {
       const [start, ready] = [Promise.withResolvers(), Promise.withResolvers()];
       const quick = (tx) => ready.resolve(tx.add(rooms, "r/a", 1));

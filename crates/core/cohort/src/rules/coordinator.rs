@@ -455,8 +455,8 @@ pub enum Conclusion {
 
 /// Determines an attempt's outcome from the replies of all participants. `None` stands for a
 /// missing reply.
-pub fn conclude(answers: &[Option<TxState>]) -> Conclusion {
-    let committed = answers.iter().flatten().find_map(|state| match state {
+pub fn conclude(responses: &[Option<TxState>]) -> Conclusion {
+    let committed = responses.iter().flatten().find_map(|state| match state {
         TxState::Decided(TxOutcome::Committed(time)) => Some(*time),
         _ => None,
     });
@@ -466,10 +466,10 @@ pub fn conclude(answers: &[Option<TxState>]) -> Conclusion {
     let refuses = |state: &TxState| {
         matches!(state, TxState::GivenUp(_) | TxState::Decided(TxOutcome::Refused(_) | TxOutcome::Aborted))
     };
-    if answers.iter().flatten().any(refuses) {
+    if responses.iter().flatten().any(refuses) {
         return Conclusion::GivenUp;
     }
-    let times = answers.iter().map(|response| response.as_ref()?.commit_times());
+    let times = responses.iter().map(|response| response.as_ref()?.commit_times());
     match times.collect::<Option<Vec<_>>>() {
         Some(times) if !times.is_empty() => {
             commit_time(times).map_or(Conclusion::GivenUp, Conclusion::Committed)

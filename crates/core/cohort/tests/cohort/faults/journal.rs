@@ -12,7 +12,7 @@ pub enum Event {
     /// The transaction is about to be sent.
     Sent(Transaction),
     /// A transaction's outcome, as returned to its writer or to a status request.
-    Answered(TxId, TxOutcome),
+    Responded(TxId, TxOutcome),
     /// The result of reading a row.
     Found(String, ReadReply),
 }
@@ -45,7 +45,7 @@ impl Journal {
         self.add(Event::Sent(tx.clone()));
         let id = tx.id.clone();
         let outcome = cohort.write(tx, false, deadline).await?;
-        self.add(Event::Answered(id, outcome.clone()));
+        self.add(Event::Responded(id, outcome.clone()));
         Ok(outcome)
     }
 
@@ -56,7 +56,7 @@ impl Journal {
         deadline: Instant,
     ) -> Result<TxOutcome, RequestError> {
         let outcome = cohort.tx_status(id.clone(), deadline).await?;
-        self.add(Event::Answered(id, outcome.clone()));
+        self.add(Event::Responded(id, outcome.clone()));
         Ok(outcome)
     }
 

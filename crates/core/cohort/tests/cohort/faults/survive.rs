@@ -64,23 +64,23 @@ pub async fn check(cohort: &Cohort, seen: &[Event], all: &[Event], what: &str) {
             sent.insert(tx.id.clone(), tx);
         }
     }
-    let mut answered: HashMap<TxId, TxOutcome> = HashMap::new();
+    let mut outcomes: HashMap<TxId, TxOutcome> = HashMap::new();
     let mut latest = TxClock::ZERO;
     for event in seen {
         match event {
             Event::Sent(_) => {}
-            Event::Answered(id, outcome) => {
+            Event::Responded(id, outcome) => {
                 if let TxOutcome::Committed(time) = outcome {
                     latest = latest.max(*time);
                 }
-                let before = answered.insert(id.clone(), outcome.clone());
+                let before = outcomes.insert(id.clone(), outcome.clone());
                 assert!(before.is_none_or(|b| b == *outcome), "{what}: {id} changed to {outcome:?}");
             }
             Event::Found(_, read) => latest = latest.max(read.read_time),
         }
     }
     let found = versions(cohort).await;
-    assert_each_whole(&found, &sent, &answered, what);
+    assert_each_whole(&found, &sent, &outcomes, what);
 
     // Every earlier read is repeatable.
     for event in seen {
@@ -102,7 +102,7 @@ pub async fn check(cohort: &Cohort, seen: &[Event], all: &[Event], what: &str) {
     let statuses = futures_util::future::join_all(ask).await;
     for ((id, tx), status) in sent.iter().zip(statuses) {
         let status = status.unwrap();
-        match answered.get(id) {
+        match outcomes.get(id) {
             Some(outcome) => assert_eq!(&status, outcome, "{what}: the status of {id}"),
             None => {
                 let writes = writes_of(tx);
@@ -136,11 +136,11 @@ pub async fn check(cohort: &Cohort, seen: &[Event], all: &[Event], what: &str) {
 fn assert_each_whole(
     found: &BTreeMap<TxClock, Writes>,
     sent: &HashMap<TxId, &Transaction>,
-    answered: &HashMap<TxId, TxOutcome>,
+    outcomes: &HashMap<TxId, TxOutcome>,
     what: &str,
 ) {
     let mut committed: HashMap<TxClock, &TxId> = HashMap::new();
-    for (id, outcome) in answered {
+    for (id, outcome) in outcomes {
         let TxOutcome::Committed(time) = outcome else { continue };
         let twice = committed.insert(*time, id);
         assert!(twice.is_none(), "{what}: {id} and {twice:?} both have the time {time}");
@@ -148,7 +148,7 @@ fn assert_each_whole(
         assert_eq!(found.get(time), Some(&writes_of(tx)), "{what}: {id}, committed at {time}");
     }
     let mut unreserved: Vec<Writes> =
-        sent.iter().filter(|(id, _)| !answered.contains_key(*id)).map(|(_, tx)| writes_of(tx)).collect();
+        sent.iter().filter(|(id, _)| !outcomes.contains_key(*id)).map(|(_, tx)| writes_of(tx)).collect();
     for (time, writes) in found {
         if !committed.contains_key(time) {
             let at = unreserved.iter().position(|other| other == writes);

@@ -164,6 +164,12 @@ impl RowOp {
     pub fn range(&self) -> Option<RangeOp> {
         RangeOp::of(self.table, &self.key)
     }
+
+    /// The table of the operation's row or range.
+    #[inline]
+    pub fn target_table(&self) -> TableId {
+        self.range().map_or(self.table, |range| range.table)
+    }
 }
 
 #[cfg(test)]

@@ -225,6 +225,14 @@ impl RowOp {
         if let Some(Attachment::Backdated(time)) = self.attached.first() { Some(*time) } else { None }
     }
 
+    /// The timestamp after which the row or range must not have changed, given the condition of the
+    /// transaction.
+    pub fn condition(&self, of_transaction: Option<TxClock>) -> Option<TxClock> {
+        let not_after =
+            |expect: &Expect| if let Expect::NotAfter(time) = expect { Some(*time) } else { None };
+        self.expect.iter().filter_map(not_after).chain(of_transaction).min()
+    }
+
     /// The operation's reservations of keys in unique indexes, oldest first.
     pub fn reservations(&self) -> impl DoubleEndedIterator<Item = &UniqueReservation> {
         self.attached.iter().filter_map(|attachment| match attachment {

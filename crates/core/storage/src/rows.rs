@@ -20,6 +20,7 @@ mod extract;
 mod gaps;
 mod garbage;
 mod header;
+mod heads;
 mod meta;
 mod origins;
 mod outcomes;

@@ -241,7 +241,7 @@ impl GeoState {
             if let Some(marker) = Marker::of(op.table, &op.key) {
                 of_op = self.admit_marker(marker);
             } else if !is_replicated {
-                of_op = self.admit_unreplicated(op.range().map_or(op.table, |range| range.table));
+                of_op = self.admit_unreplicated(op.target_table());
             }
             op.origin = is_replicated.then(|| Origin::here(site));
             op.fence = if of_op == Admission::Allowed { self.version } else { 0 };

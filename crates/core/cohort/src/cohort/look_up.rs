@@ -10,7 +10,7 @@
 //! reserved afterwards, and the lookup is repeated if that takes a wait.
 
 use super::Cohort;
-use super::writes::{check_not_forgotten, condition_of, latest_possible};
+use super::writes::{check_not_forgotten, latest_possible};
 use crate::leader::sequencer::{Changed, Fired, Indexed, Latest, Observed, ObservedRange, depends_on_rows};
 use crate::replica::shared::Leadership;
 use crate::rules::error::RequestError;
@@ -528,7 +528,7 @@ impl<'a> LookUp<'a> {
         if let Some(state) = rows.usable_table(range.table, TxClock::MAX).map_err(RequestError::from)? {
             check_fence(op, &state)?;
         }
-        let Some(since) = condition_of(op, tx.condition) else { return Ok(()) };
+        let Some(since) = op.condition(tx.condition) else { return Ok(()) };
         let doublings = self.repeats.min(8) + self.request.attempt.map_or(0, |attempt| attempt.min(30) + 1);
         let until = TxClock(self.cohort.now().max(since).0.saturating_add(EXPIRY_MARGIN_MICROS << doublings));
         let held = rows.check_hold(&range, since, until, &mut self.budget).map_err(|error| match error {

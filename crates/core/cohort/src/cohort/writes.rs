@@ -306,16 +306,10 @@ pub(super) fn latest_possible(
     // Treat a tombstone at or before the horizon as missing, as readers do, whether or not
     // compaction has removed it.
     let found = if !live && found <= rows.horizon(op.table) { TxClock::ZERO } else { found };
-    match condition.or_else(|| condition_of(op, None)) {
+    match condition.or_else(|| op.condition(None)) {
         Some(seen) if found == TxClock::ZERO && seen != TxClock::ZERO => {
             rows.horizon(op.table).max(rows.erased_until(op.table, &op.key))
         }
         _ => found,
     }
-}
-
-/// The timestamp after which an operation's row or range must not have changed, if there is one.
-pub(super) fn condition_of(op: &RowOp, of_transaction: Option<TxClock>) -> Option<TxClock> {
-    let not_after = |expect: &Expect| if let Expect::NotAfter(time) = expect { Some(*time) } else { None };
-    op.expect.iter().filter_map(not_after).chain(of_transaction).min()
 }

@@ -5,15 +5,13 @@
 //! scan that meets a long run of them records the run, and a range deletion records its range. A
 //! write of a value splits its gap. Each tombstone is therefore visited about once per process.
 
+use super::heads::{Head, heads};
 use super::removals::Removals;
-use super::scan::head_bounds;
-use super::{Changes, Rows, RowsError, ScanSpec, codec, lock};
-use crate::engine::{Keyspace, PartialEntry};
+use super::{Changes, Rows, RowsError, ScanSpec, lock};
 use bytes::Bytes;
 use skein_model::index::split_key;
 use skein_model::{KeyRange, Order, RangeOp, Slice, TableId, TxClock};
 use std::collections::BTreeMap;
-use std::ops::Bound;
 
 /// The number of consecutive deleted rows that are worth a seek.
 pub(super) const RUN_MIN: usize = 64;
@@ -228,15 +226,8 @@ impl Rows {
                 [_, run.rest] = around(&keys, &gap.keys, order);
                 continue;
             }
-            let (first, end) = head_bounds(table, &keys.start, keys.end.as_deref());
-            let bounds =
-                (Bound::Included(&first[..]), end.as_deref().map_or(Bound::Unbounded, Bound::Excluded));
-            let heads = view.range_partially(order, Keyspace::Head, bounds, Box::new(|_, _| false));
-            for (passed, head) in (1..).zip(heads) {
-                let PartialEntry { key: head_key, value, .. } = head?;
-                let key = &head_key[8..];
-                let (time, live) = codec::decode_stamp(&value)
-                    .map_err(|e| RowsError::undecodable(Keyspace::Head, &head_key, e))?;
+            for (passed, head) in (1..).zip(heads(&*view, table, &keys, order)) {
+                let Head { ref key, time, live, .. } = head?;
                 run.is_long |= RUN_MIN / 2 < passed;
                 if *budget == 0 || spec.window.until < time {
                     run.rest = Some(onwards(&keys, key, order));
@@ -252,12 +243,12 @@ impl Rows {
                 } else if let Some(deletion) = removals.deletion(key, time, spec.window.until) {
                     run.since = run.since.max(deletion.time);
                 } else if let Some(indexed) = indexed
-                    && let Some((index_key, row)) = split_key(&head_key.slice(8..))
+                    && let Some((index_key, row)) = split_key(key)
                     && let Some(gap) = find(indexed, &KeyRange::of_key(&row), Order::Ascending)
                 {
                     // The entry outlives its row only until the deletion has been finished.
                     run.rely_on(&gap);
-                    let end = index_key.end_of_rows(&row, &gap.keys).filter(|end| key < &end[..]);
+                    let end = index_key.end_of_rows(&row, &gap.keys).filter(|end| key < end);
                     if let (Some(end), Order::Ascending) = (end, order) {
                         run.rest = non_empty(end, keys.end.clone());
                         continue 'seek;

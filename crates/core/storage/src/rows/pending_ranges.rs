@@ -1,16 +1,15 @@
 //! Stores the [range operations](skein_model::ranges) that a cohort has yet to finish, and finds
 //! their remaining rows.
 
-use super::scan::head_bounds;
-use super::{Rows, RowsError, codec, meta};
-use crate::engine::{Keyspace, PartialEntry, WriteBatch};
+use super::heads::{Head, heads};
+use super::{Rows, RowsError, meta};
+use crate::engine::{Keyspace, WriteBatch};
 use bytes::Bytes;
 use skein_model::ranges::{PendingRange, PendingRanges};
 use skein_model::{
     KeyRange, Marker, Order, RangeAction, Slice, TableEvent, TableId, TxClock, Value, write_locked,
 };
 use std::collections::BTreeMap;
-use std::ops::Bound;
 use std::sync::atomic::Ordering;
 
 /// The limits of one call to [`Rows::live_heads`].
@@ -97,19 +96,13 @@ impl Rows {
     ) -> Result<LiveHeads, RowsError> {
         let removals = self.removals(table);
         let view = self.engine().view()?;
-        let (first, end) = head_bounds(table, &keys.start, keys.end.as_deref());
-        let bounds = (Bound::Included(&first[..]), end.as_deref().map_or(Bound::Unbounded, Bound::Excluded));
-        let heads = view.range_partially(Order::Ascending, Keyspace::Head, bounds, Box::new(|_, _| false));
         let (mut found, mut bytes) = (LiveHeads::default(), 0);
-        for (examined, head) in heads.enumerate() {
-            let PartialEntry { key: head_key, value, len } = head?;
-            let key = &head_key[8..];
+        for (examined, head) in heads(&*view, table, keys, Order::Ascending).enumerate() {
+            let Head { ref key, time, live, bytes: len } = head?;
             if ROWS_MAX <= found.keys.len() || BYTES_MAX <= bytes || EXAMINED_MAX <= examined {
                 found.next = Some(Bytes::copy_from_slice(key));
                 break;
             }
-            let (time, live) = codec::decode_stamp(&value)
-                .map_err(|e| RowsError::undecodable(Keyspace::Head, &head_key, e))?;
             if live
                 && time < before
                 && slice.contains(table, key)

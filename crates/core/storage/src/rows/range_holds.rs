@@ -4,9 +4,9 @@
 //! expiry index find, and not the size of the range. The cost for an index query follows its
 //! result.
 
-use super::scan::head_bounds;
+use super::heads::{Head, heads};
 use super::{ChunkBudget, Rows, RowsError, ScanPosition, ScanSpec, codec, lock};
-use crate::engine::{EngineError, Keyspace, PartialEntry};
+use crate::engine::{EngineError, Keyspace};
 use bytes::Bytes;
 use skein_model::index::split_key;
 use skein_model::planted::{self, Bug};
@@ -134,9 +134,7 @@ impl Rows {
         let configured =
             self.table_state(range.table).map(|state| state.configured()).filter(|time| since < *time);
         let added = self.first_change((index, entries), since, budget, |entry, live| {
-            Ok(live
-                && row_of(&Bytes::copy_from_slice(entry)).is_some()
-                && !planted::is(Bug::MissedIndexInsert))
+            Ok(live && row_of(entry).is_some() && !planted::is(Bug::MissedIndexInsert))
         })?;
         let mut held = HeldRange { changed: configured.or(added), ..HeldRange::default() };
         let spec = ScanSpec {
@@ -182,18 +180,14 @@ impl Rows {
         (table, keys): (TableId, &KeyRange),
         since: TxClock,
         budget: &mut Budget,
-        counts: impl Fn(&[u8], bool) -> Result<bool, RowsError>,
+        counts: impl Fn(&Bytes, bool) -> Result<bool, RowsError>,
     ) -> Result<Option<TxClock>, HoldError> {
         let first_sequence = lock(&self.inner.time_index).first_after(since);
         let view = self.engine().view_from(first_sequence)?;
-        let (first, end) = head_bounds(table, &keys.start, keys.end.as_deref());
-        let bounds = (Bound::Included(&first[..]), end.as_deref().map_or(Bound::Unbounded, Bound::Excluded));
-        for head in view.range_partially(Order::Ascending, Keyspace::Head, bounds, Box::new(|_, _| false)) {
+        for head in heads(&*view, table, keys, Order::Ascending) {
             budget.work(ENTRY_WORK)?;
-            let PartialEntry { key, value, .. } = head?;
-            let (time, live) =
-                codec::decode_stamp(&value).map_err(|e| RowsError::undecodable(Keyspace::Head, &key, e))?;
-            if since < time && counts(&key[8..], live)? {
+            let Head { key, time, live, .. } = head?;
+            if since < time && counts(&key, live)? {
                 return Ok(Some(time));
             }
         }

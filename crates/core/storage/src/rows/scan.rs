@@ -7,6 +7,7 @@
 
 use super::codec::{self, DecodeError};
 use super::gaps::RUN_MIN;
+use super::heads::head_bounds;
 use super::origins::{INDEX, IndexEntry, LOSER};
 use super::past_cursor::PastCursor;
 use super::removals::Removals;
@@ -734,16 +735,6 @@ enum Offered {
     RowDone,
     /// The version with this timestamp is selected, but belongs to the next chunk.
     Spent(TxClock),
-}
-
-/// The keys in `Head` of a table's rows from `start` to before `end`.
-pub(super) fn head_bounds(table: TableId, start: &[u8], end: Option<&[u8]>) -> (Bytes, Option<Bytes>) {
-    let end = match (end, table.0.checked_add(1)) {
-        (Some(end), _) => Some(codec::head_key(table, end)),
-        (None, Some(next)) => Some(codec::head_key(TableId(next), &[])),
-        (None, None) => None,
-    };
-    (codec::head_key(table, start), end)
 }
 
 /// The placeholder value for keys-only scans.

@@ -334,9 +334,7 @@ impl View<'_> {
         transaction.id = stored_id(&user, &id)?;
         transaction.author = user.author();
         let mut written = transaction.ops.iter().filter(|op| op.op != WriteOp::Hold);
-        if let Err(refusal) =
-            written.try_for_each(|op| self.check_writable(op.range().map_or(op.table, |range| range.table)))
-        {
+        if let Err(refusal) = written.try_for_each(|op| self.check_writable(op.target_table())) {
             // Look for a recorded outcome before rejecting the write: this may be a retry of a
             // request that committed while the table was still writable.
             let known = Box::pin(self.state.cell.tx_look(transaction.id.clone(), self.deadline())).await;

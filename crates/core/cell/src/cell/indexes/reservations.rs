@@ -52,14 +52,13 @@ impl Cell {
             let rows = tx.ops.iter().enumerate().map(|(position, op)| ((op.table, op.key.clone()), position));
             let positions: BTreeMap<_, _> = rows.collect();
             let mut reservations = Vec::new();
-            let range_ops = Vec::from_iter(tx.ops.iter().filter(|op| op.range().is_some()));
+            let deletion =
+                |op| RowOp::range(op).filter(|range| range.action.deletes()).map(|range| (op, range));
+            let deletions = Vec::from_iter(tx.ops.iter().filter_map(deletion));
             let op_of = |wanted: &Unreserved, key: &Bytes| {
-                let deletes_row = |op: &&RowOp| {
-                    op.range()
-                        .is_some_and(|range| range.action.deletes() && range.contains(wanted.table, key))
-                };
                 let own = positions.get(&(wanted.table, key.clone())).map(|position| &tx.ops[*position]);
-                own.filter(|op| op.op.writes()).or_else(|| range_ops.iter().copied().find(deletes_row))
+                let of_range = || deletions.iter().find(|(_, range)| range.contains(wanted.table, key));
+                own.filter(|op| op.op.writes()).or_else(|| of_range().map(|(op, _)| *op))
             };
             let timed_out = || RequestError::Unreserved { index_keys: index_keys.clone() };
             // The sequencer asks again for a reservation that predates the table's configuration.

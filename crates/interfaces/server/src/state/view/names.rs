@@ -41,7 +41,7 @@ impl View<'_> {
                 .expect
                 .iter()
                 .filter_map(|it| if let Expect::NotAfter(time) = it { Some(*time) } else { None });
-            let table = op.range().map_or(op.table, |range| range.table);
+            let table = op.target_table();
             if let Some(time) =
                 own.chain(transaction.condition).min().filter(|it| self.predates_name(table, *it))
             {

@@ -212,16 +212,27 @@ impl Buffer {
         seqnos: Range<SeqNo>,
     ) -> Entries {
         let below = seqnos.end;
+        let old_chunks = |chunks: &Chunks| {
+            chunks.partition_point(|it| it.last().is_some_and(|it| it.seqno < seqnos.start))
+        };
         let (chunks, tail) = {
             let state = read_locked(&self.state);
-            let wanted =
-                |e: &&BufferEntry| e.seqno < below && is_after(&e.key, from) && is_before(&e.key, to);
-            let mut tail: Vec<BufferEntry> = state.tail.iter().rev().filter(wanted).cloned().collect();
+            let leads = lead_of(from, u128::MIN)..=lead_of(to, u128::MAX);
+            let wanted = |e: &&BufferEntry| {
+                leads.contains(&lead(&e.key))
+                    && e.seqno < below
+                    && is_after(&e.key, from)
+                    && is_before(&e.key, to)
+            };
+            let recent = &state.tail[state.tail.partition_point(|e| e.seqno < seqnos.start)..];
+            let mut tail: Vec<BufferEntry> = recent.iter().rev().filter(wanted).cloned().collect();
             // A stable sort keeps the newest entry of a key first.
             tail.sort_by(|a, b| order.compare(&a.key, &b.key));
             (state.chunks.clone(), tail)
         };
-        let (chunks, runs) = self.runs_over(chunks);
+        let (chunks, runs) =
+            if old_chunks(&chunks) == chunks.len() { (chunks, Vec::new()) } else { self.runs_over(chunks) };
+        let first_recent = old_chunks(&chunks) * CHUNK;
         let mut entries = Entries {
             cursors: Vec::with_capacity(runs.len()),
             tail: tail.into_iter().peekable(),
@@ -231,19 +242,23 @@ impl Buffer {
             below,
             last: None,
         };
-        let old = entries
-            .chunks
-            .partition_point(|chunk| chunk.last().is_some_and(|last| last.seqno < seqnos.start));
-        for mut run in runs {
-            if old != 0 {
-                run = Arc::new(run.iter().copied().filter(|at| old * CHUNK <= *at as usize).collect());
-            }
+        for mut run in runs.into_iter().rev() {
             let first = run.partition_point(|at| !is_after(&entry(&entries.chunks, *at).key, from));
-            let end = run.partition_point(|at| is_before(&entry(&entries.chunks, *at).key, to));
+            let count = run[first..].partition_point(|at| is_before(&entry(&entries.chunks, *at).key, to));
+            let mut part = first..first + count;
+            // Runs cover consecutive chunks, so one old entry shows that the earlier runs are old.
+            let is_last = run.first().is_some_and(|at| (*at as usize) < first_recent);
+            if first_recent != 0 {
+                run = Arc::new(run[part].iter().copied().filter(|at| first_recent <= *at as usize).collect());
+                part = 0..run.len();
+            }
             entries.put_back(match order {
-                Order::Ascending => Cursor { run, next: first..end, lower: 0..0 },
-                Order::Descending => Cursor { run, next: 0..0, lower: first..end },
+                Order::Ascending => Cursor { run, next: part, lower: 0..0 },
+                Order::Descending => Cursor { run, next: 0..0, lower: part },
             });
+            if is_last {
+                break;
+            }
         }
         entries
     }
@@ -392,6 +407,24 @@ fn short_hash(key: &[u8]) -> u32 {
 /// Expands a short hash for the hash table, which uses both the highest and the lowest bits.
 fn spread(hash: u32) -> u64 {
     u64::from(hash) << 32 | u64::from(hash)
+}
+
+/// The first bytes of a key as a number. A higher key never has a lower number, so most keys can be
+/// excluded from a range without comparing them.
+fn lead(key: &[u8]) -> u128 {
+    let mut bytes = [0; 16];
+    match key.first_chunk() {
+        Some(first) => bytes = *first,
+        None => bytes[..key.len()].copy_from_slice(key),
+    }
+    u128::from_be_bytes(bytes)
+}
+
+fn lead_of(bound: Bound<&[u8]>, unbounded: u128) -> u128 {
+    match bound {
+        Bound::Included(key) | Bound::Excluded(key) => lead(key),
+        Bound::Unbounded => unbounded,
+    }
 }
 
 fn is_after(key: &[u8], from: Bound<&[u8]>) -> bool {

@@ -23,6 +23,13 @@ fn found(buffer: &Buffer, from: Bound<&[u8]>, to: Bound<&[u8]>, below: SeqNo) ->
     let read = |order| buffer.range_in(order, from, to, 0..below).map(|entry| (entry.key, entry.value));
     let found: Vec<_> = read(Order::Ascending).collect();
     assert!(read(Order::Descending).eq(found.iter().rev().cloned()));
+    for since in [below / 2, below - below / 8] {
+        let recent = |first| {
+            let entries = buffer.range_in(Order::Ascending, from, to, first..below);
+            entries.filter(move |entry| since <= entry.seqno).map(|entry| (entry.key, entry.value))
+        };
+        assert!(recent(since).eq(recent(0)), "an entry since {since} is missing or outdated");
+    }
     found
 }
 

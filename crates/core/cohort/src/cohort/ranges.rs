@@ -150,7 +150,7 @@ impl Cohort {
     /// indexes, triggers and other cells see the two changes in order.
     pub(super) fn make_way<'a>(
         &'a self,
-        LookUpRequest { rows, tx, .. }: LookUpRequest<'a>,
+        LookUpRequest { rows, tx, attempt }: LookUpRequest<'a>,
         pending: PendingRanges,
         deadline: Instant,
     ) -> BoxFuture<'a, Result<bool, RequestError>> {
@@ -160,10 +160,13 @@ impl Cohort {
             }
             let obstacle = |pending: &PendingRanges| {
                 let now = self.now();
-                pending
-                    .iter()
-                    .find(|range| tx.ops.iter().any(|op| delays(range, op, now)))
-                    .map(|range| range.op.table)
+                // A hold that is locked while another cohort delays its transaction would block the
+                // owner of the pause.
+                let is_in_the_way = |range: &&PendingRange| {
+                    tx.ops.iter().any(|op| conflicts(range, op, op.op.writes() || attempt.is_some(), now))
+                        && !tx.ops.iter().any(|op| ends_pause(op, range))
+                };
+                pending.iter().find(is_in_the_way).map(|range| range.op.table)
             };
             if let Some(table) = obstacle(&pending) {
                 let (now, rest) = (Instant::now(), deadline.saturating_duration_since(Instant::now()));
@@ -219,22 +222,33 @@ fn is_being_written(table: TableId) -> RequestError {
     RowsError::RangePending { table }.into()
 }
 
-/// Whether an operation of a transaction must wait for a pending operation.
+/// Whether an operation must wait for a pending operation, in a transaction within one cohort.
 pub(super) fn delays(pending: &PendingRange, op: &RowOp, now: TxClock) -> bool {
+    conflicts(pending, op, op.op.writes(), now)
+}
+
+/// Like [`delays`], for an operation that `writes_or_locks` its rows, or does neither.
+fn conflicts(pending: &PendingRange, op: &RowOp, writes_or_locks: bool, now: TxClock) -> bool {
     let range = op.range();
-    let action = range.as_ref().map(|range| &range.action);
-    let conflicts = match (&pending.op.action, action) {
+    let conflicts = match (&pending.op.action, range.as_ref().map(|range| &range.action)) {
         (_, Some(RangeAction::Finish(_))) => false,
         (RangeAction::Apply { .. }, _) => true,
-        (
-            RangeAction::Pause { staging: paused, .. },
-            Some(RangeAction::Pause { staging, .. } | RangeAction::Apply { staging, .. }),
-        ) if paused == staging => false,
-        (RangeAction::Pause { until, .. }, _) => op.op.writes() && now < *until,
+        (RangeAction::Pause { until, .. }, _) => writes_or_locks && now < *until,
         _ => false,
     };
     conflicts
         && range.map_or_else(|| pending.op.contains(op.table, &op.key), |range| range.overlaps(&pending.op))
+}
+
+/// Whether an operation replaces a pending pause, which then does not delay its transaction.
+fn ends_pause(op: &RowOp, pending: &PendingRange) -> bool {
+    matches!(
+        (&pending.op.action, op.range().map(|range| range.action)),
+        (
+            RangeAction::Pause { staging: paused, .. },
+            Some(RangeAction::Pause { staging, .. } | RangeAction::Apply { staging, .. }),
+        ) if *paused == staging
+    )
 }
 
 /// Some of the rows of a pending operation.

@@ -72,18 +72,28 @@ _decode_spelled = json.JSONDecoder(
     parse_float=_parse_spelling, parse_constant=_reject_constant
 ).decode
 _DIGITS_AS_ZEROS = bytes.maketrans(b"123456789.E", b"0000000000e")
+_PADDED = re.compile(rb"\.(?:0000[0-9]+|[0-9]+0)(?![^\s,}\]])")
+_SCALED = re.compile(rb"[0-9](?:[eE][-+]?[0-9]+|[0-9]{16}\.0)(?![^\s,}\]])")
+
+
+def _may_be_long(data: bytes) -> bool:
+    shape = data.translate(_DIGITS_AS_ZEROS)
+    return b"0" * 17 in shape or b"0e" in shape
+
+
+def has_spelling(data: bytes) -> bool:
+    """Whether the JSON may have a number that a float would respell, such as `19.90` or `1e3`."""
+    return bool(_PADDED.search(data) or _may_be_long(data) and _SCALED.search(data))
 
 
 def from_json(text: str, spelled: bool = False) -> Any:
     """With `spelled`, a number such as `19.90`, which a float only respells, keeps its text too."""
-    if spelled:
-        return _decode_spelled(text)
-    # In a long text, a search for long numbers and exponents is faster than a call per number.
+    # In a long text, a search for such numbers is faster than a call per number.
     if 512 < len(text):
-        shape = text.encode().translate(_DIGITS_AS_ZEROS)
-        if b"0" * 17 not in shape and b"0e" not in shape:
+        data = text.encode()
+        if not (_may_be_long(data) or spelled and _PADDED.search(data)):
             return _decode(text)
-    return _decode_exactly(text)
+    return _decode_spelled(text) if spelled else _decode_exactly(text)
 
 
 _LEAVES = frozenset({str, int, float, bool, type(None)})

@@ -161,6 +161,12 @@ impl Plan {
             });
             match existing {
                 Some(_) if changes.is_empty() => continue,
+                Some(_) if changes.contains_key("partition") => {
+                    return Err(format!(
+                        "the partition setting of table {name} is fixed; to change it, create another \
+                         table and import an export into it"
+                    ));
+                }
                 Some(_) => plan.lines.push(format!("change table {name}")),
                 None => plan.lines.push(format!("create table {name}")),
             }

@@ -74,7 +74,10 @@ fn render(status: &CellStatus) -> String {
         output::count(status.cohorts.len(), if status.resharding.is_some() { "slice" } else { "cohort" })
     );
     let _ = writeln!(text, "as seen by {}\n", labels.label(status.host));
-    let mut rows = vec![row(["PEER", "HEALTH", "COHORTS", "LEADS", "FREE", "HTTP", "PEER ADDRESS", "BUILD"])];
+    let has_zones = status.peers.iter().any(|peer| !peer.domains.is_empty());
+    let zone = if has_zones { "ZONE" } else { "" };
+    let mut rows =
+        vec![row(["PEER", "HEALTH", "COHORTS", "LEADS", "FREE", "HTTP", "PEER ADDRESS", "BUILD", zone])];
     rows.extend(status.peers.iter().map(peer));
     text.push_str(&columns(&rows));
     for peer in status.peers.iter().filter(|peer| !peer.facts.is_empty()) {
@@ -169,7 +172,7 @@ fn row<const N: usize>(cells: [&str; N]) -> [String; N] {
     cells.map(str::to_owned)
 }
 
-fn peer(peer: &PeerStatus) -> [String; 8] {
+fn peer(peer: &PeerStatus) -> [String; 9] {
     let mut health = peer.health.name().to_owned();
     if peer.draining {
         health.push_str(", draining");
@@ -189,6 +192,7 @@ fn peer(peer: &PeerStatus) -> [String; 8] {
         or_dash(&peer.http_addr),
         or_dash(&peer.peer_addr),
         or_dash(&peer.build),
+        peer.domains.join("/"),
     ]
 }
 

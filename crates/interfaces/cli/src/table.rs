@@ -37,13 +37,14 @@ pub async fn run(args: TableArgs) -> Result<Exit, CliError> {
         }
         TableVerb::Set { table, settings, wait } => {
             let (what, spec) = (format!("cannot change table {table}"), spec(settings));
-            if spec.is_empty() {
+            if !spec.is_empty() {
+                let text = |TableBody { id, name }| format!("changed {name} ({id})");
+                send(&args, &what, with_wish(Method::PATCH, table, &spec), text).await?;
+            } else if !wait {
                 return Err(CliError::new(Exit::Config, what)
                     .because("no setting was given")
                     .next("specify at least one setting, for example --retain 7d"));
             }
-            let text = |TableBody { id, name }| format!("changed {name} ({id})");
-            send(&args, &what, with_wish(Method::PATCH, table, &spec), text).await?;
             if *wait {
                 wait_for_indexes(&args.admin, table).await?;
             }
@@ -145,7 +146,7 @@ pub(crate) async fn describe(
 
 /// Shows the progress of the table's index builds until they are complete.
 pub(crate) async fn wait_for_indexes(args: &AdminArgs, table: &str) -> Result<(), CliError> {
-    let what = &format!("table {table} was changed, but the state of its indexes is unknown");
+    let what = &format!("cannot wait for the indexes of table {table}");
     let (mut admin, spinner) = (connection(args, what)?, progress::spinner(""));
     loop {
         let indexes = describe(&mut admin, args, table, what).await?.indexes;

@@ -64,7 +64,7 @@ pub enum TableVerb {
         /// The table's settings.
         #[command(flatten)]
         settings: TableSettingArgs,
-        /// Wait until all of the table's indexes are ready
+        /// Wait until all of the table's indexes are ready. This needs no other flag
         #[arg(long)]
         wait: bool,
     },

@@ -22,6 +22,9 @@ fn plans_respect_the_stored_zones_and_a_violation_raises_an_alert() {
     };
     assert!(is_spread(first.atlas()));
     within(|| (peers[3].status()["peers"][1]["domains"][0] == "north").then_some(()));
+    let status = peers[3].command(&["status"]);
+    let ends = |host, zone| status.lines().any(|line| line.starts_with(host) && line.ends_with(zone));
+    assert!(ends("PEER", "  ZONE") && ends(HOSTS[1], "  north"), "{status}");
     let plan = peers[3].command(&["atlas", "plan", "--spread", "all", "--cohorts", "16", "--json"]);
     assert!(is_spread(serde_json::from_str(&plan).unwrap()), "{plan}");
 

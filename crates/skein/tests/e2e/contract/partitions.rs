@@ -25,6 +25,13 @@ fn the_separator_is_fixed_when_a_table_is_created() {
         problem_saying(&admin("PUT", &format!("/admin/tables/{table}"), body), 400, "invalid-schema", why);
     }
 
+    for schema in [r#"table plain { partition: "/"; };"#, "table parted { };"] {
+        let mut file = tempfile::NamedTempFile::new().unwrap();
+        std::io::Write::write_all(&mut file, schema.as_bytes()).unwrap();
+        let (applied, text) = cell.command(&["schema", "apply", "--yes", file.path().to_str().unwrap()]);
+        assert!(!applied && text.contains("is fixed; to change it, create another table"), "{text}");
+    }
+
     // A new table does not get the ID of a dropped one, which keeps its separator and its rows.
     cell.put("parted", &[("a/1", 1)]);
     cell.succeed(&["table", "drop", "parted", "--yes"]);
@@ -35,6 +42,22 @@ fn the_separator_is_fixed_when_a_table_is_created() {
     cell.succeed(&["table", "restore", "0xFFFFFFFF2000002F", "--as", "old"]);
     assert_eq!(cell.get("/flock").json()["tables"]["parted"], "0xFFFFFFFF2000012F");
     assert_eq!((cell.keys("/parted").len(), cell.keys("/old").len()), (0, 1));
+}
+
+#[test]
+fn a_table_is_converted_by_copying_and_renaming_it() {
+    let cell = Tenants::start(1);
+    cell.put("plain", &[("a/1", 1), ("b/1", 2)]);
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let file = file.path().to_str().unwrap();
+    cell.succeed(&["table", "set", "plain", "--writes", "no"]);
+    cell.succeed(&["export", "plain", "--out", file]);
+    cell.succeed(&["import", "parted", file]);
+    cell.succeed(&["table", "rename", "plain", "old"]);
+    cell.succeed(&["table", "rename", "parted", "plain"]);
+    cell.succeed(&["table", "set", "plain", "--wait"]);
+    assert_eq!(cell.keys("/plain?prefix=b/&by=n"), ["b/1"]);
+    assert!(!cell.command(&["table", "set", "parted", "--wait"]).0);
 }
 
 #[test]

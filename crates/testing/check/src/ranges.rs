@@ -9,16 +9,24 @@
 //! An erasure changes the past, so a reader may miss the versions that it erases. Only
 //! [`check_erased`] requires that they are gone.
 
+mod events;
+mod uniqueness;
+
+pub use events::{Event, check_events};
+pub use uniqueness::Duplicate;
+
 use super::{Moment, Row, Truth, Violation, Watched, watches};
 use bytes::Bytes;
 use skein_model::{KeyRange, TableId, Ttl, TxClock};
 use std::collections::BTreeMap;
 
 /// The value of a row.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Document {
     /// The indexed field.
     pub colour: Option<u8>,
+    /// The field with a unique index.
+    pub seat: Option<u8>,
     /// Identifies the write.
     pub serial: u64,
 }
@@ -26,8 +34,9 @@ pub struct Document {
 impl Document {
     /// The JSON text.
     pub fn json(self) -> Bytes {
-        let colour = self.colour.map(|colour| format!("\"colour\":{colour},")).unwrap_or_default();
-        format!("{{{colour}\"serial\":{}}}", self.serial).into()
+        let field = |name, value: Option<u8>| value.map(|it| format!("\"{name}\":{it},")).unwrap_or_default();
+        let (colour, seat) = (field("colour", self.colour), field("seat", self.seat));
+        format!("{{{colour}{seat}\"serial\":{}}}", self.serial).into()
     }
 }
 
@@ -90,7 +99,7 @@ pub enum Hold {
 pub enum Write {
     /// Replaces the value.
     Put(Document, Option<Ttl>),
-    /// Changes the serial number and keeps the colour, if there is one. Removes any TTL.
+    /// Changes the serial number and keeps the other fields. Removes any TTL.
     Patch(u64),
     /// Writes a tombstone.
     Delete,
@@ -105,6 +114,8 @@ pub struct Effects {
     pub deleted: Vec<Selection>,
     /// Whether the history of the deleted ranges is erased, too.
     pub erases: bool,
+    /// Whether the transaction fires no triggers.
+    pub is_silent: bool,
     /// The writes to single rows, including staged writes.
     pub writes: BTreeMap<Row, Write>,
 }
@@ -114,6 +125,8 @@ pub struct Effects {
 pub struct Commit {
     /// The commit timestamp.
     pub time: TxClock,
+    /// When the transaction was first sent.
+    pub sent: Moment,
     /// When the outcome became known.
     pub acknowledged: Moment,
     /// The transaction.
@@ -125,6 +138,8 @@ pub struct Commit {
 pub struct RangeHistory {
     /// All committed transactions, in any order.
     pub commits: Vec<Commit>,
+    /// The transactions that a unique index has rejected.
+    pub duplicates: Vec<Duplicate>,
     /// The results of reads.
     pub snapshots: Vec<Snapshot>,
     /// The notifications of watches, each with the watched keys.
@@ -136,6 +151,8 @@ pub fn check(history: &RangeHistory) -> Result<(), Violation> {
     let model = Model::of(&history.commits)?;
     history.snapshots.iter().try_for_each(|snapshot| model.check_snapshot(snapshot))?;
     history.watched.iter().try_for_each(|(keys, watched)| model.check_watched(keys, watched))?;
+    model.check_unique()?;
+    history.duplicates.iter().try_for_each(|duplicate| model.check_duplicate(duplicate))?;
     history.commits.iter().try_for_each(|commit| model.check_holds(commit))
 }
 
@@ -193,10 +210,10 @@ impl<'a> Model<'a> {
                 if versions.last().is_some_and(|last| last.commit.time == *time) {
                     return Err(Violation(format!("two transactions wrote {row:?} at {time}")));
                 }
-                let colour = versions.last().and_then(|last| last.live_at(*time)?.colour);
+                let before = versions.last().and_then(|last| last.live_at(*time)).unwrap_or_default();
                 let (document, ttl) = match write {
                     Write::Put(document, ttl) => (Some(document), ttl),
-                    Write::Patch(serial) => (Some(Document { colour, serial }), None),
+                    Write::Patch(serial) => (Some(Document { serial, ..before }), None),
                     Write::Delete => (None, None),
                 };
                 let expires = ttl.map_or(TxClock::MAX, |ttl| ttl.end(*time));

@@ -13,6 +13,7 @@ mod timers;
 
 use super::machine::Machine;
 use super::plan::{ClockErrors, Fault, Plan};
+use super::progress::{Progress, pause, soon};
 use super::rng::Rng;
 use super::shared::{Phase, Shared};
 use super::system::{NoStart, Place, System};
@@ -28,9 +29,7 @@ use skein_model::{ContentType, TableId, Value};
 use std::cell::RefCell;
 use std::future::ready;
 use std::rc::Rc;
-use std::time::Duration;
 use tokio::task::spawn_local;
-use tokio::time::Instant;
 
 type Json = serde_json::Value;
 
@@ -103,14 +102,10 @@ struct Ledger {
     asked: Vec<Asked>,
     /// The positions of the requests, in the order in which they were acknowledged.
     acknowledged: Vec<usize>,
-    has_app: bool,
     /// Whether the deployment that adds the triggers has returned.
     has_triggers: bool,
     /// The number of requests in progress.
     under_way: usize,
-    /// What the operator is currently waiting for.
-    waiting_for: String,
-    is_judged: bool,
 }
 
 /// A running peer, as its clients and workers see it.
@@ -118,6 +113,7 @@ struct Ledger {
 struct Site {
     shared: Rc<Shared>,
     ledger: Rc<RefCell<Ledger>>,
+    progress: Rc<Progress>,
     cell: Cell,
     apps: Apps,
 }
@@ -134,7 +130,10 @@ fn note_key(number: u64) -> String {
 }
 
 #[derive(Default)]
-struct CellWithApp(Rc<RefCell<Ledger>>);
+struct CellWithApp {
+    ledger: Rc<RefCell<Ledger>>,
+    progress: Rc<Progress>,
+}
 
 impl System for CellWithApp {
     type Peer = WholePeer;
@@ -152,7 +151,8 @@ impl System for CellWithApp {
 
     fn start_clients(&self, shared: &Rc<Shared>, peer: &Rc<WholePeer>, index: usize) {
         let (cell, apps) = (peer.cell.clone(), Apps::start(peer.cell.clone(), Box::new(NoProcesses)));
-        let site = Site { shared: shared.clone(), ledger: self.0.clone(), cell, apps };
+        let (ledger, progress) = (self.ledger.clone(), self.progress.clone());
+        let site = Site { shared: shared.clone(), ledger, progress, cell, apps };
         let starts = shared.machines.borrow()[index].starts;
         let rng = |name, number: u64| shared.rng.fork(name, starts << 16 | (index as u64) << 8 | number);
         for number in 0..shared.plan.clients as u64 {
@@ -189,9 +189,7 @@ impl System for CellWithApp {
     }
 
     fn unfinished(&self, phase: Phase) -> Option<String> {
-        let ledger = self.0.borrow();
-        let is_done = if phase == Phase::Beginning { ledger.has_app } else { ledger.is_judged };
-        (!is_done).then(|| ledger.waiting_for.clone())
+        self.progress.unfinished(phase)
     }
 }
 
@@ -215,14 +213,6 @@ impl Platform for NoProcesses {
     fn fetch(&self, _: Fetch) -> BoxFuture<'_, Result<Fetched, FetchError>> {
         Box::pin(ready(Err(FetchError::Failed("the simulator has no other servers".to_owned()))))
     }
-}
-
-fn soon() -> Instant {
-    Instant::now() + Duration::from_secs(5)
-}
-
-async fn pause(millis: u64) {
-    tokio::time::sleep(Duration::from_millis(millis)).await;
 }
 
 fn value_of(json: &Json) -> Value {

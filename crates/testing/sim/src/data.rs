@@ -137,7 +137,7 @@ impl DataSite {
             DOCUMENTS.0, FILES.0
         );
         self.progress
-            .insist(&self.shared, "the schema", &mut async || {
+            .insist(&self.shared, "the schema", async || {
                 self.cell.admin().put_schema(&schema, None, soon()).await
             })
             .await;
@@ -145,7 +145,7 @@ impl DataSite {
         // when that index is added tests that the cell builds it automatically.
         if !has_tags {
             self.progress
-                .insist(&self.shared, "the indexes", &mut async || {
+                .insist(&self.shared, "the indexes", async || {
                     Values::new(self.cell.clone()).settle_indexes(soon()).await
                 })
                 .await;

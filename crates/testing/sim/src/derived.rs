@@ -122,12 +122,11 @@ impl<P: Peer> Client<P> {
         }
         let lasts_until = self.shared.leases.borrow().get(&row.key).copied().unwrap_or_default();
         let response = self.peer.read(&row, When::Present, deadline).await;
-        // Check for early expiry only in runs with correct clocks and no rollback, because a
-        // rollback deliberately loses acknowledged writes.
-        let is_exact = self.shared.plan.has_correct_clocks() && self.shared.plan.rollback.is_none();
+        // A rollback deliberately loses acknowledged writes.
         if let Ok(CallResult::Found { value: None, .. }) = response
-            && let early @ 1.. = lasts_until.saturating_sub(self.shared.responded())
-            && is_exact
+            && let early = lasts_until.saturating_sub(self.shared.responded())
+            && self.shared.early_micros_max() < early
+            && self.shared.plan.rollback.is_none()
         {
             return self.shared.break_with(format!("{row:?} has expired {early} µs early"));
         }

@@ -9,6 +9,7 @@ mod checker;
 
 use super::machine::Machine;
 use super::plan::{Fault, Plan};
+use super::progress::{Progress, pause, soon};
 use super::rng::Rng;
 use super::shared::{Phase, Shared};
 use super::system::{NoStart, Place, System};
@@ -29,7 +30,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::task::spawn_local;
-use tokio::time::{Instant, timeout};
+use tokio::time::timeout;
 
 const SCHEMA: &str = "table etcd { id: 42; retain: forever; writes: server; };
     table etcd_log { id: 43; retain: 5m; writes: server; };";
@@ -51,15 +52,10 @@ pub fn simulate(seed: u64, trace: Trace) -> Result<Outcome, Box<Failure>> {
 }
 
 #[derive(Default)]
-struct Progress {
-    history: History,
-    has_schema: bool,
-    is_checked: bool,
-    waiting_for: String,
+struct CellWithEtcd {
+    history: Rc<RefCell<History>>,
+    progress: Rc<Progress>,
 }
-
-#[derive(Default)]
-struct CellWithEtcd(Rc<RefCell<Progress>>);
 
 impl System for CellWithEtcd {
     type Peer = WholePeer;
@@ -78,7 +74,8 @@ impl System for CellWithEtcd {
         let step_keys = if shared.plan.seed.is_multiple_of(2) { 1 } else { usize::MAX };
         let (cell, etcd) =
             (peer.cell.clone(), Etcd::start_with_sweep_steps(&peer.cell, Vec::new(), step_keys));
-        let site = Site { shared: shared.clone(), progress: self.0.clone(), cell, etcd };
+        let (history, progress) = (self.history.clone(), self.progress.clone());
+        let site = Site { shared: shared.clone(), history, progress, cell, etcd };
         let starts = shared.machines.borrow()[index].starts;
         for role in 0..4 {
             let rng = shared.rng.fork("client", starts << 16 | (index as u64) << 8 | role);
@@ -94,9 +91,7 @@ impl System for CellWithEtcd {
     }
 
     fn unfinished(&self, phase: Phase) -> Option<String> {
-        let progress = self.0.borrow();
-        let is_done = if phase == Phase::Beginning { progress.has_schema } else { progress.is_checked };
-        (!is_done).then(|| progress.waiting_for.clone())
+        self.progress.unfinished(phase)
     }
 }
 
@@ -104,7 +99,8 @@ impl System for CellWithEtcd {
 #[derive(Clone)]
 struct Site {
     shared: Rc<Shared>,
-    progress: Rc<RefCell<Progress>>,
+    history: Rc<RefCell<History>>,
+    progress: Rc<Progress>,
     cell: Cell,
     etcd: Arc<Etcd>,
 }
@@ -119,7 +115,7 @@ impl Site {
     }
 
     fn revision_seen(&self) -> i64 {
-        self.progress.borrow().history.revision_seen()
+        self.history.borrow().revision_seen()
     }
 
     async fn be_client(self, role: u64, mut rng: Rng) {
@@ -141,13 +137,13 @@ impl Site {
 
     async fn call(&self, space: &Space, request: Request) -> Result<Response, Error> {
         let call = Call { request: request.clone(), floor: self.revision_seen(), result: None };
-        let number = self.progress.borrow().history.calls.len();
-        self.progress.borrow_mut().history.calls.push(call);
+        let number = self.history.borrow().calls.len();
+        self.history.borrow_mut().calls.push(call);
         self.shared.trace.say(|| format!("call {number}: {request:?}"));
         let mut result =
             space.call(request.into(), Requester::default(), &mut ResponseBudget::default(), soon()).await;
         self.shared.trace.say(|| format!("call {number} -> {result:?}"));
-        let history = &mut self.progress.borrow_mut().history;
+        let history = &mut *self.history.borrow_mut();
         if let Ok(response) = &mut result {
             history.saw(response.header().revision, self.shared.millis());
         }
@@ -210,7 +206,7 @@ impl Site {
             if !matches!(self.call(space, request).await?, Response::Lease(lease) if 0 < lease.ttl) {
                 break;
             }
-            self.progress.borrow_mut().history.leases.insert(id, until);
+            self.history.borrow_mut().leases.insert(id, until);
             if round < 3 {
                 self.call(space, Request::Put(put(format!("lease/{id}/{round}").into(), id, rng))).await?;
             }
@@ -249,8 +245,8 @@ impl Site {
             progress_notify: true,
             ..Default::default()
         };
-        let (number, floor) = (self.progress.borrow().history.watches.len(), self.revision_seen());
-        self.progress.borrow_mut().history.watches.push(Watched {
+        let (number, floor) = (self.history.borrow().watches.len(), self.revision_seen());
+        self.history.borrow_mut().watches.push(Watched {
             request: request.clone(),
             floor,
             responses: Vec::new(),
@@ -277,7 +273,7 @@ impl Site {
                 self.shared.trace.say(|| format!("watch {number}: {response:?}"));
                 self.shared.tally.borrow_mut().add("events watched", response.events.len() as u64);
                 let (history, revision) =
-                    (&mut self.progress.borrow_mut().history, checker::revision(&response.header));
+                    (&mut *self.history.borrow_mut(), checker::revision(&response.header));
                 history.saw(revision, self.shared.millis());
                 reached = if response.created { 0 } else { revision };
                 history.watches[number].responses.push(response);
@@ -286,26 +282,20 @@ impl Site {
         Ok(number)
     }
 
-    async fn wait_for(&self, what: String) {
-        self.progress.borrow_mut().waiting_for = what;
-        pause(200).await;
-    }
-
     async fn operate(&self) {
-        while !self.progress.borrow().has_schema {
-            match self.cell.admin().put_schema(SCHEMA, None, soon()).await {
-                Ok(_) => self.progress.borrow_mut().has_schema = true,
-                Err(error) => self.wait_for(format!("the schema: {error}")).await,
-            }
+        let (shared, progress) = (&*self.shared, &self.progress);
+        if !progress.has_schema.get() {
+            let put = async || self.cell.admin().put_schema(SCHEMA, None, soon()).await;
+            progress.insist(shared, "the schema", put).await;
+            progress.has_schema.set(true);
         }
-        while !self.progress.borrow().is_checked {
-            match self.space().filter(|_| !self.is_running()) {
-                Some(space) => match self.check(&space).await {
-                    Ok(is_checked) => self.progress.borrow_mut().is_checked = is_checked,
-                    Err(error) => self.wait_for(format!("the final requests: {error}")).await,
-                },
-                None => self.wait_for("the end of the faults".into()).await,
-            }
+        while !progress.is_judged.get() {
+            let Some(space) = self.space().filter(|_| !self.is_running()) else {
+                pause(200).await;
+                continue;
+            };
+            let check = async || self.check(&space).await;
+            progress.is_judged.set(progress.insist(shared, "the final requests", check).await);
         }
     }
 
@@ -316,7 +306,7 @@ impl Site {
         for _ in 0..20 {
             self.send_requests(space, &mut rng).await?;
         }
-        self.wait_for("all leases to expire".into()).await;
+        self.progress.wait_for(&self.shared, "all leases to expire".into()).await;
         pause(6000).await;
         let (key, range_end) = (Bytes::from("k"), Bytes::from("z"));
         let all = RangeRequest { key: key.clone(), range_end: range_end.clone(), ..Default::default() };
@@ -324,12 +314,12 @@ impl Site {
             Response::Range(all) if all.kvs.iter().all(|kv| kv.lease == 0) => checker::revision(&all.header),
             _ => return Ok(false),
         };
-        self.wait_for("the complete log".into()).await;
+        self.progress.wait_for(&self.shared, "the complete log".into()).await;
         let log = self.watch(space, (key, range_end), 1, &mut rng, &|reached| last <= reached).await?;
         if last < self.revision_seen() {
             return Ok(false);
         }
-        if let Err(violation) = self.progress.borrow().history.check(log) {
+        if let Err(violation) = self.history.borrow().check(log) {
             self.shared.break_with(violation);
         }
         Ok(true)
@@ -345,12 +335,4 @@ fn some_keys(rng: &mut Rng) -> (Bytes, Bytes) {
 /// A put of a value that no other request uses.
 fn put(key: Bytes, lease: i64, rng: &mut Rng) -> PutRequest {
     PutRequest { key, lease, value: format!("{:x}", rng.draw()).into(), prev_kv: true, ..Default::default() }
-}
-
-fn soon() -> Instant {
-    Instant::now() + Duration::from_secs(5)
-}
-
-async fn pause(millis: u64) {
-    tokio::time::sleep(Duration::from_millis(millis)).await;
 }

@@ -24,7 +24,7 @@ impl Progress {
     pub(crate) async fn wait_for(&self, shared: &Shared, what: String) {
         shared.trace.say(|| format!("operator: waiting for {what}"));
         self.waiting_for.replace(what);
-        sleep(Duration::from_millis(200)).await;
+        pause(200).await;
     }
 
     /// Retries a request until it succeeds.
@@ -32,7 +32,7 @@ impl Progress {
         &self,
         shared: &Shared,
         what: &str,
-        request: &mut impl AsyncFnMut() -> Result<T, E>,
+        mut request: impl AsyncFnMut() -> Result<T, E>,
     ) -> T {
         loop {
             match request().await {
@@ -41,6 +41,10 @@ impl Progress {
             }
         }
     }
+}
+
+pub(crate) async fn pause(millis: u64) {
+    sleep(Duration::from_millis(millis)).await;
 }
 
 /// The deadline for a request that starts now.

@@ -2,10 +2,12 @@
 //! the faults of the [nemesis](crate::nemesis).
 //!
 //! Clients hold, delete, erase and rewrite ranges of an ordinary and a partitioned table, and read
-//! them in every way. [`skein_check::ranges`] compares the results with a reference model. At the
-//! end, no index entry may be stale, no applied write may be staged, and all erasures must be done.
+//! them in every way. [`skein_check::ranges`] compares the results, the trigger events and the
+//! rejections by a unique index with a reference model. At the end, no index entry may be stale, no
+//! applied write may be staged, and all erasures must be done.
 
 mod reads;
+mod triggers;
 mod writes;
 
 use super::machine::Machine;
@@ -19,8 +21,8 @@ use super::whole::{Whole, WholePeer, trouble};
 use super::world::{Failure, Outcome, run};
 use bytes::Bytes;
 use skein_cell::{Cell, RequestError, ScanRequest, TxStatus};
-use skein_check::When;
 use skein_check::ranges::{Commit, Effects, RangeHistory, Selection, check_erased};
+use skein_check::{Moment, When};
 use skein_model::erasure::ErasureStatus;
 use skein_model::index::Index;
 use skein_model::planted::{self, Bug};
@@ -41,6 +43,8 @@ const TABLES: [TableId; 2] = [TableId(40), TableId(FIRST_PARTITIONED.0 + b'/' as
 const PARTITIONS: u64 = 3;
 const ROWS: u64 = 6;
 const COLOURS: u64 = 4;
+/// The number of values of the unique field.
+const SEATS: u64 = 3;
 
 /// The plan for a seed. Most seeds move and reshard cohorts, and some lose acknowledged data.
 pub fn plan(seed: u64) -> Plan {
@@ -62,8 +66,10 @@ pub fn simulate(seed: u64, trace: Trace) -> Result<Outcome, Box<Failure>> {
     let ledger = Ledger {
         indexed: TABLES.into_iter().filter(|_| !rng.one_in(4)).collect(),
         has_ttls: !rng.one_in(3),
-        retain: if rng.one_in(4) { "3s" } else { "1h" },
+        forgets: rng.one_in(4),
         erased: TABLES.get(rng.below(6) as usize).copied(),
+        unique: TABLES.get(rng.below(4) as usize).copied(),
+        triggered: TABLES.into_iter().filter(|_| rng.one_in(2)).collect(),
         ..Ledger::default()
     };
     run(CellWithRanges(Rc::new(ledger)), plan(seed), trace)
@@ -74,14 +80,25 @@ pub fn simulate(seed: u64, trace: Trace) -> Result<Outcome, Box<Failure>> {
 struct Ledger {
     indexed: Vec<TableId>,
     has_ttls: bool,
-    retain: &'static str,
+    /// Whether history is retained for only a few seconds.
+    forgets: bool,
     /// The table in which ranges are erased. It gets no staged writes, which an erasure removes.
     erased: Option<TableId>,
+    /// The table with a unique index.
+    unique: Option<TableId>,
+    triggered: Vec<TableId>,
     progress: Progress,
     history: RefCell<RangeHistory>,
-    /// The transactions whose outcome is not known yet, each with the staging that it applies.
-    open: RefCell<BTreeMap<TxId, (Effects, Option<StagingId>)>>,
+    /// The transactions whose outcome is not known yet.
+    open: RefCell<BTreeMap<TxId, OpenTransaction>>,
     applied: RefCell<Vec<StagingId>>,
+}
+
+#[derive(Debug)]
+struct OpenTransaction {
+    sent: Moment,
+    effects: Effects,
+    applies: Option<StagingId>,
 }
 
 struct CellWithRanges(Rc<Ledger>);
@@ -100,7 +117,8 @@ impl System for CellWithRanges {
     ];
 
     async fn open(&self, place: Place) -> Result<Rc<WholePeer>, NoStart> {
-        Whole.open(place).await.inspect(|peer| peer.cell.start_erasing())
+        // A full disk then shortens even a small history, unless its retention is explicit.
+        Whole.open(Place { forgets: true, ..place }).await.inspect(|peer| peer.cell.start_erasing())
     }
 
     fn crashed(&self, _: &Machine) {}
@@ -171,7 +189,8 @@ impl RangeSite {
 
     /// Fails the run if no fault explains an error.
     fn note(&self, done: Result<(), RequestError>) {
-        match done.map_err(|error| trouble(error, true)) {
+        let may_lack_history = self.ledger.forgets || self.ledger.erased.is_some();
+        match done.map_err(|error| trouble(error, may_lack_history)) {
             Ok(()) => {}
             Err(Trouble::Broken(why)) => self.shared.break_with(why),
             Err(trouble) => self.shared.trace.say(|| format!("client: {trouble:?}")),
@@ -182,7 +201,9 @@ impl RangeSite {
     fn settle(&self, id: &TxId, committed: Option<TxClock>) {
         self.shared.trace.say(|| format!("transaction {id}: committed at {committed:?}"));
         let open = self.ledger.open.borrow_mut().remove(id);
-        let Some(((effects, staging), time)) = open.zip(committed) else { return };
+        let Some((OpenTransaction { sent, effects, applies: staging }, time)) = open.zip(committed) else {
+            return;
+        };
         let mut tally = self.shared.tally.borrow_mut();
         tally.count("commits");
         tally.add("range holds committed", effects.holds.len() as u64);
@@ -191,7 +212,7 @@ impl RangeSite {
         tally.add("stagings applied", staging.is_some().into());
         self.ledger.applied.borrow_mut().extend(staging);
         self.shared.saw_time(time);
-        let commit = Commit { time, acknowledged: self.shared.responded(), effects };
+        let commit = Commit { time, sent, acknowledged: self.shared.responded(), effects };
         self.ledger.history.borrow_mut().commits.push(commit);
     }
 
@@ -202,15 +223,15 @@ impl RangeSite {
             let define = |table: TableId| {
                 let index = if self.ledger.indexed.contains(&table) { "index: colour;" } else { "" };
                 let partition = if table.separator().is_some() { r#"partition: "/";"# } else { "" };
-                format!(
-                    "table t{0} {{ id: {0}; retain: {1}; {partition} {index} }};",
-                    table.0, self.ledger.retain
-                )
+                let unique = if self.ledger.unique == Some(table) { "unique: seat;" } else { "" };
+                let (id, retain) = (table.0, if self.ledger.forgets { "3s" } else { "1h" });
+                format!("table t{id} {{ id: {id}; retain: {retain}; {partition} {index} {unique} }};")
             };
             let (schema, values) = (TABLES.map(define).concat(), Values::new(self.cell.clone()));
-            let mut put = async || self.cell.admin().put_schema(&schema, None, soon()).await;
-            progress.insist(shared, "the schema", &mut put).await;
-            progress.insist(shared, "the indexes", &mut async || values.settle_indexes(soon()).await).await;
+            let put = async || self.cell.admin().put_schema(&schema, None, soon()).await;
+            progress.insist(shared, "the schema", put).await;
+            progress.insist(shared, "the indexes", async || values.settle_indexes(soon()).await).await;
+            progress.insist(shared, "the triggers", async || self.install_triggers().await).await;
             progress.has_schema.set(true);
         }
         while matches!(shared.phase.get(), Phase::Beginning | Phase::Chaos) {
@@ -221,19 +242,24 @@ impl RangeSite {
         }
         let open = Vec::from_iter(self.ledger.open.borrow().keys().cloned());
         for id in open {
-            let mut ask = async || self.cell.tx_status(id.clone(), soon()).await;
-            let status = progress.insist(shared, "the outcome of a transaction", &mut ask).await;
+            let ask = async || self.cell.tx_status(id.clone(), soon()).await;
+            let status = progress.insist(shared, "the outcome of a transaction", ask).await;
             self.settle(&id, if let TxStatus::Committed(time) = status { Some(time) } else { None });
         }
         // A wrong result explains more than the timeout that it may cause below.
         self.check_history();
         while let Some(what) =
-            progress.insist(shared, "hidden rows", &mut async || Box::pin(self.leftovers()).await).await
+            progress.insist(shared, "hidden rows", async || Box::pin(self.leftovers()).await).await
+        {
+            progress.wait_for(shared, what).await;
+        }
+        while let Some(what) =
+            progress.insist(shared, "the events", async || Box::pin(self.wrong_events()).await).await
         {
             progress.wait_for(shared, what).await;
         }
         for table in TABLES {
-            progress.insist(shared, "a table", &mut async || Box::pin(self.read_all(table)).await).await;
+            progress.insist(shared, "a table", async || Box::pin(self.read_all(table)).await).await;
         }
         self.check_history();
         progress.is_judged.set(true);

@@ -105,6 +105,10 @@ pub struct Shared {
     pub skips: RefCell<BTreeMap<usize, Duration>>,
     /// The furthest that a wall clock was ahead when its process started, in µs.
     pub started_ahead: Cell<u64>,
+    /// The furthest that a wall clock was behind when its process started, in µs.
+    pub started_behind: Cell<u64>,
+    /// The total time that paused machines have missed, in µs.
+    pub paused: Cell<u64>,
     /// The backup target.
     pub backups: skein_backup::Target,
     /// Acknowledged commits with client-chosen IDs.
@@ -188,6 +192,8 @@ impl Shared {
             isolated: Cell::default(),
             skips: RefCell::default(),
             started_ahead: Cell::default(),
+            started_behind: Cell::default(),
+            paused: Cell::default(),
             backups: skein_backup::Target::in_memory(),
             commits: RefCell::default(),
             tally: RefCell::default(),
@@ -232,6 +238,15 @@ impl Shared {
     /// The end time to record for a call whose response arrives now.
     pub fn responded(&self) -> Moment {
         self.invoked() + self.plan.tick_millis * 1000
+    }
+
+    /// How early a TTL or a delay may end, in µs. A process cannot know that it has started with a
+    /// wrong clock or has been paused. A step of a wall clock excuses nothing.
+    pub fn early_micros_max(&self) -> u64 {
+        /// Covers slewing, and the small offsets that the cell time follows at once.
+        const IMPRECISION_MICROS: u64 = 250_000;
+        let unknown = self.started_ahead.get() + self.started_behind.get() + self.paused.get();
+        if self.plan.has_correct_clocks() { 0 } else { unknown + IMPRECISION_MICROS }
     }
 
     /// Counts one event.

@@ -212,6 +212,7 @@ async fn peer<S: System>(
     let peer = loop {
         let clock = &place.machine.clock;
         shared.started_ahead.update(|most| most.max(clock.read().saturating_sub(clock.true_time())));
+        shared.started_behind.update(|most| most.max(clock.true_time().saturating_sub(clock.read())));
         match Box::pin(system.open(place.clone())).await {
             Ok(peer) => break peer,
             // The disk is full, or the ID is still in use. Try again, as a service manager would.

@@ -1,7 +1,7 @@
 use super::*;
 
 const TABLE: TableId = TableId(1);
-const RED: Document = Document { colour: Some(1), serial: 0 };
+const RED: Document = Document { colour: Some(1), seat: None, serial: 0 };
 const SECOND: u64 = 1_000_000;
 
 fn all() -> Selection {
@@ -9,7 +9,7 @@ fn all() -> Selection {
 }
 
 fn commit(time: u64, effects: Effects) -> Commit {
-    Commit { time: TxClock(time), acknowledged: time, effects }
+    Commit { time: TxClock(time), sent: time, acknowledged: time, effects }
 }
 
 fn put(time: u64, key: &'static str, ttl: Option<Ttl>) -> Commit {
@@ -73,4 +73,50 @@ fn erased_versions_may_be_missing_and_must_be_gone_in_the_end() {
     assert!(check(&history).is_err() && check_erased(&history.commits, &watched).is_ok());
     history.commits[0].effects.erases = true;
     assert!(check(&history).is_ok() && check_erased(&history.commits, &watched).is_err());
+}
+
+#[test]
+fn each_row_of_a_range_deletion_fires_once_and_in_order() {
+    let passes = |commits: &[Commit], times_of_b: &[u64]| {
+        let event = |time: &u64| (TxClock(*time), (*time < 3).then(|| RED.json()));
+        let row = |key: &'static str, times: &[u64]| {
+            (Row { table: TABLE, key: key.into() }, Vec::from_iter(times.iter().map(event)))
+        };
+        check_events(commits, &[TABLE], &BTreeMap::from([row("a", &[1, 3]), row("b", times_of_b)])).is_ok()
+    };
+    let mut commits = with_deletion().commits;
+    assert!(passes(&commits, &[2, 3]));
+    for wrong in [&[2][..], &[2, 3, 3], &[3, 2], &[2, 3, 4]] {
+        assert!(!passes(&commits, wrong), "{wrong:?}");
+    }
+    commits[0].effects.is_silent = true;
+    assert!(!passes(&commits, &[2, 3]));
+}
+
+#[test]
+fn a_unique_value_is_taken_until_its_range_is_deleted() {
+    let take_seat = |time, key| {
+        let mut commit = put(time, key, None);
+        commit
+            .effects
+            .writes
+            .values_mut()
+            .for_each(|it| *it = Write::Put(Document { seat: Some(0), ..RED }, None));
+        commit
+    };
+    let mut history = RangeHistory::default();
+    history
+        .commits
+        .extend([take_seat(1, "a"), commit(3, Effects { deleted: vec![all()], ..Effects::default() })]);
+    let may_commit = |time| {
+        let commits = [&history.commits[..], &[take_seat(time, "b")]].concat();
+        check(&RangeHistory { commits, ..RangeHistory::default() }).is_ok()
+    };
+    assert_eq!([2, 4].map(may_commit), [false, true]);
+    let may_be_rejected = |time| {
+        let duplicates =
+            vec![Duplicate { sent: time, rejected: time, effects: take_seat(time, "b").effects }];
+        check(&RangeHistory { duplicates, ..history.clone() }).is_ok()
+    };
+    assert_eq!([0, 2, 4].map(may_be_rejected), [false, true, false]);
 }

@@ -43,7 +43,7 @@ impl Site {
     /// Processes calls one at a time.
     pub(super) async fn be_worker(self, mut rng: Rng) {
         loop {
-            if !self.ledger.borrow().has_app {
+            if !self.progress.has_schema.get() {
                 pause(100).await;
                 continue;
             }

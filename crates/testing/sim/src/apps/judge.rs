@@ -3,7 +3,6 @@
 
 use super::timers::check_timers;
 use super::{Asked, Json, Ledger, PAIR, ROOMS, STOCKS, number, parsed, text};
-use crate::plan::Plan;
 use crate::tally::Tally;
 use serde_json::json;
 use skein_api::apps::DeadEvent;
@@ -72,7 +71,12 @@ impl Asked {
 
 impl Evidence {
     /// Runs all checks. The error names the guarantee that was violated.
-    pub(super) fn judge(&self, ledger: &Ledger, plan: &Plan, tally: &mut Tally) -> Result<(), String> {
+    pub(super) fn judge(
+        &self,
+        ledger: &Ledger,
+        early_millis_max: u64,
+        tally: &mut Tally,
+    ) -> Result<(), String> {
         let effects = by_name(&self.effects)?;
         tally.add("effects of handlers", effects.len() as u64);
         tally.add("dead events", self.dead.len() as u64);
@@ -81,7 +85,7 @@ impl Evidence {
                 .map_err(|why| format!("request {position} {why}: {asked:?}"))?;
         }
         check_workflows(ledger, &effects)?;
-        check_timers(ledger, &effects, plan, tally)?;
+        check_timers(ledger, &effects, early_millis_max, tally)?;
         check_event_order(ledger, &effects, tally)?;
         check_bookings(ledger, &effects, tally)?;
         self.check_stocks(ledger, &effects)?;

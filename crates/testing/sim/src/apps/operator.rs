@@ -1,6 +1,6 @@
 //! The simulated operator, who deploys the app, adds its triggers under load, and finally waits for
-//! all events and runs the checker. If its peer crashes, the operator resumes from the state in the
-//! ledger.
+//! all events and runs the checker. If its peer crashes, the operator resumes from its recorded
+//! progress.
 
 use super::handlers::manifest;
 use super::judge::{Evidence, Version, by_name};
@@ -12,7 +12,6 @@ use skein_cell::{RequestError, ScanRequest, ScanRow};
 use skein_model::apps::EventKey;
 use skein_model::system_tables::APP_EVENTS;
 use skein_model::{Pick, RowOp, TableId, WriteOp};
-use std::fmt::Display;
 
 /// If the same events are still queued after this many polls, a deployment ends their retry delays.
 /// This avoids simulating minutes of idle time.
@@ -23,17 +22,20 @@ const TABLE: Option<&str> = Some("state");
 impl Site {
     pub(super) async fn operate(self) {
         let mut rng = self.shared.rng.fork("operator", 0);
-        if !self.ledger.borrow().has_app {
+        if !self.progress.has_schema.get() {
             let tables = [("state", STATE), ("effects", EFFECTS), ("notes", self.notes())];
             let declaration = |(name, id): (&str, TableId)| {
                 let partition = if id.separator().is_some() { r#"partition: "/";"# } else { "" };
                 format!("table {name} {{ id: {}; {partition} retain: 3000d; }};", id.0)
             };
             let schema = tables.map(declaration).concat();
-            self.insist("the schema", async || self.cell.admin().put_schema(&schema, None, soon()).await)
+            self.progress
+                .insist(&self.shared, "the schema", async || {
+                    self.cell.admin().put_schema(&schema, None, soon()).await
+                })
                 .await;
             self.upload(false, true, TABLE, 0).await;
-            self.ledger.borrow_mut().has_app = true;
+            self.progress.has_schema.set(true);
         }
         if !self.ledger.borrow().has_triggers {
             if self.shared.plan.seed.is_multiple_of(3) {
@@ -52,12 +54,12 @@ impl Site {
                 self.shared.count("deployments that may change the table");
             }
         }
-        if self.ledger.borrow().is_judged {
+        if self.progress.is_judged.get() {
             return;
         }
         self.upload(true, false, TABLE, 0).await;
         while 0 < self.ledger.borrow().under_way {
-            self.wait_for("the requests in progress".into()).await;
+            self.progress.wait_for(&self.shared, "the requests in progress".into()).await;
         }
         // A write to a row waits for the events of the range deletions that cover it.
         let delete = |number| RowOp::new(self.notes(), note_key(number).into(), WriteOp::Delete);
@@ -65,18 +67,22 @@ impl Site {
             Ok(outcome) => outcome.committed().ok_or_else(|| "aborted".to_owned()),
             Err(error) => Err(error.to_string()),
         };
-        self.insist("the deletion of all notes", clear).await;
+        self.progress.insist(&self.shared, "the deletion of all notes", clear).await;
         self.drain().await;
-        let evidence = self.insist("the rows and the replies", async || self.gather().await).await;
-        match evidence.judge(&self.ledger.borrow(), &self.shared.plan, &mut self.shared.tally.borrow_mut()) {
+        let evidence = self
+            .progress
+            .insist(&self.shared, "the rows and the replies", async || self.gather().await)
+            .await;
+        let early_millis_max = self.shared.early_micros_max() / 1000;
+        match evidence.judge(&self.ledger.borrow(), early_millis_max, &mut self.shared.tally.borrow_mut()) {
             Ok(()) => self.shared.trace.say(|| "the app has kept its promises".into()),
             Err(why) => self.shared.break_with(why),
         }
         // Clear the dead letters, because they raise an alert and the final check requires that
         // there are no alerts.
         let clear = async || self.apps.clear_dead(&*self.apps.app(APP, soon()).await?, None, false).await;
-        self.insist("an empty list of dead events", clear).await;
-        self.ledger.borrow_mut().is_judged = true;
+        self.progress.insist(&self.shared, "an empty list of dead events", clear).await;
+        self.progress.is_judged.set(true);
     }
 
     /// Stops the run at the first duplicate effect. Otherwise the run would never finish, because
@@ -90,26 +96,14 @@ impl Site {
         }
     }
 
-    async fn wait_for(&self, what: String) {
-        self.shared.trace.say(|| format!("operator: waiting for {what}"));
-        self.ledger.borrow_mut().waiting_for = what;
-        pause(200).await;
-    }
-
-    /// Retries a request until it succeeds.
-    async fn insist<T, E: Display>(&self, what: &str, request: impl AsyncFn() -> Result<T, E>) -> T {
-        loop {
-            match request().await {
-                Ok(result) => return result,
-                Err(error) => self.wait_for(format!("{what}: {error}")).await,
-            }
-        }
-    }
-
     async fn upload(&self, has_triggers: bool, has_schedule: bool, table: Option<&str>, revision: u64) {
         let upload =
             Upload::Manifest(manifest(has_triggers, has_schedule, table, revision).to_string().into());
-        self.insist("an upload", async || self.apps.put(&self.cell, APP, upload.clone(), None).await).await;
+        self.progress
+            .insist(&self.shared, "an upload", async || {
+                self.apps.put(&self.cell, APP, upload.clone(), None).await
+            })
+            .await;
         self.shared.trace.say(|| format!("operator: triggers {has_triggers}, schedule {has_schedule}"));
     }
 
@@ -117,7 +111,10 @@ impl Site {
     async fn drain(&self) {
         let (mut before, mut idle) = (Vec::new(), 0);
         loop {
-            let events = self.insist("the events", async || self.scan(APP_EVENTS, Pick::Latest).await).await;
+            let events = self
+                .progress
+                .insist(&self.shared, "the events", async || self.scan(APP_EVENTS, Pick::Latest).await)
+                .await;
             let events: Vec<_> = events.into_iter().map(|row| (row.key, row.time)).collect();
             if events.is_empty() {
                 return;
@@ -125,7 +122,9 @@ impl Site {
             let keys: Vec<_> =
                 events.iter().filter_map(|(key, _)| EventKey::of_row(APP_EVENTS, key)).collect();
             let (now, first) = (self.apps.now(), &keys[..keys.len().min(10)]);
-            self.wait_for(format!("{} events at {now:?}: {first:?}", events.len())).await;
+            self.progress
+                .wait_for(&self.shared, format!("{} events at {now:?}: {first:?}", events.len()))
+                .await;
             idle = if events == before { idle + 1 } else { 0 };
             if idle == IDLE_LOOKS {
                 self.shared.count("pauses of events skipped");

@@ -3,7 +3,6 @@
 use super::handlers::SLEEP_MILLIS;
 use super::judge::{Effects, Version};
 use super::{Ledger, number, text};
-use crate::plan::Plan;
 use crate::tally::Tally;
 use skein_apps::{CallMode, Due};
 
@@ -13,11 +12,12 @@ fn millis(effect: &Version) -> u64 {
 }
 
 /// Like a TTL, a delay ends when the cell's timestamps have passed it. It may also end once it has
-/// truly elapsed, because timestamps that are ahead of the clocks advance slowly.
+/// truly elapsed, because timestamps that are ahead of the clocks advance slowly. See
+/// [`Shared::early_micros_max`](crate::shared::Shared::early_micros_max) for `early_millis_max`.
 pub(super) fn check_timers(
     ledger: &Ledger,
     effects: &Effects,
-    plan: &Plan,
+    early_millis_max: u64,
     tally: &mut Tally,
 ) -> Result<(), String> {
     let mut require = |is_in_time: bool, effect: &Version| {
@@ -36,7 +36,8 @@ pub(super) fn check_timers(
             Some((Some(start), Some(end), delay)) => {
                 let has_elapsed = millis(start) + delay <= millis(end);
                 let has_passed = start.time.0 + delay * 1000 <= end.time.0;
-                require(has_elapsed || has_passed && !plan.has_correct_clocks(), end)?;
+                let is_close = millis(start) + delay <= millis(end) + early_millis_max;
+                require(has_elapsed || has_passed && is_close, end)?;
             }
             Some((Some(only), None, _) | (None, Some(only), _)) => {
                 return Err(format!("a timer has only the effect {only:?}"));
@@ -45,10 +46,8 @@ pub(super) fn check_timers(
         }
         match (asked.request.mode, effect("")) {
             (CallMode::Queued { due: Some(Due::At(time)), .. }, Some(end)) => require(time <= end.time, end)?,
-            (CallMode::Queued { due: Some(Due::After(delay)), .. }, Some(end))
-                if plan.has_correct_clocks() =>
-            {
-                require(asked.sent_millis + delay.as_millis() as u64 <= millis(end), end)?;
+            (CallMode::Queued { due: Some(Due::After(delay)), .. }, Some(end)) => {
+                require(asked.sent_millis + delay.as_millis() as u64 <= millis(end) + early_millis_max, end)?;
             }
             _ => {}
         }

@@ -85,17 +85,14 @@ impl DataSite {
         for look in 1.. {
             let mut needed = BTreeSet::new();
             for file in 0..COUNT {
-                for Extent { upload, bytes } in self
-                    .progress
-                    .insist(&self.shared, "a file", &mut async || self.read_file(file).await)
-                    .await
-                    .0
+                for Extent { upload, bytes } in
+                    self.progress.insist(&self.shared, "a file", async || self.read_file(file).await).await.0
                 {
                     needed.extend([(upload, None), (upload, Some(bytes.start))]);
                 }
             }
             let (stored, _) =
-                self.progress.insist(&self.shared, "the parts", &mut async || self.scan(chunks).await).await;
+                self.progress.insist(&self.shared, "the parts", async || self.scan(chunks).await).await;
             if stored.len() == needed.len() {
                 return;
             }

@@ -34,6 +34,7 @@ impl<S: System> Nemesis<S> {
         let corrected_after = resumes_after + self.rng.below(3000);
         self.later(corrected_after, Cure::Clock(victim, (left_millis * 1000) as i64));
         self.shared.isolated.set(Some((victim, self.shared.millis())));
+        self.shared.paused.update(|micros| micros + left_millis * 1000);
         self.pause = Some(Pause { victim, left_millis });
         true
     }

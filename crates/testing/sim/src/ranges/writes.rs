@@ -1,7 +1,7 @@
 //! Transactions that write rows, and that hold, delete, erase and rewrite ranges.
 
 use super::reads::{Reading, up_to};
-use super::{COLOURS, RangeSite, all_keys, draw_selection};
+use super::{COLOURS, OpenTransaction, RangeSite, SEATS, all_keys, draw_selection};
 use crate::progress::soon;
 use crate::rng::Rng;
 use crate::shared::Phase;
@@ -10,12 +10,12 @@ use crate::whole::trouble;
 use futures_util::future::join;
 use skein_admin::Tables;
 use skein_cell::RequestError;
-use skein_check::ranges::{Document, Effects, Hold, Selection, Write};
+use skein_check::ranges::{Document, Duplicate, Effects, Hold, Selection, Write};
 use skein_check::{Row, When};
 use skein_model::ranges::{StagedWrite, StagingId};
 use skein_model::{
-    ContentType, Expect, KeyRange, Order, Patch, RangeAction, RangeOp, RowOp, TableEvent, TableId,
-    Transaction, Ttl, TxClock, TxId, Value, WriteOp, row_hash,
+    ContentType, Expect, KeyRange, Order, Patch, PatchFault, RangeAction, RangeOp, Refusal, RowOp,
+    TableEvent, TableId, Transaction, Ttl, TxClock, TxId, TxOutcome, Value, WriteOp, row_hash,
 };
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
@@ -40,7 +40,8 @@ impl Draft {
         let (op, ttl) = match write {
             Write::Put(document, ttl) => (WriteOp::Update(value_of(document)), ttl),
             Write::Patch(serial) => {
-                (WriteOp::Change(Patch::MergeOrCreate(Document { colour: None, serial }.json())), None)
+                let fields = Document { serial, ..Document::default() };
+                (WriteOp::Change(Patch::MergeOrCreate(fields.json())), None)
             }
             Write::Delete => (WriteOp::Delete, None),
         };
@@ -91,15 +92,18 @@ pub(super) fn only(row: &Row) -> Selection {
 }
 
 impl RangeSite {
-    fn draw_write(&self, rng: &mut Rng) -> Write {
-        let document = Document { colour: Some(rng.below(COLOURS) as u8), serial: rng.below(1 << 30) };
+    fn draw_write(&self, rng: &mut Rng, draft: &Draft, table: TableId) -> Write {
+        // The cohorts do not check staged writes for duplicates.
+        let may_have_seat = self.ledger.unique == Some(table) && draft.applies.is_none();
+        let seat = (may_have_seat && rng.one_in(4)).then(|| rng.below(SEATS) as u8);
+        let document = Document { colour: Some(rng.below(COLOURS) as u8), seat, serial: rng.below(1 << 30) };
         let ttl = (self.ledger.has_ttls && rng.one_in(4)).then_some(Ttl::fixed(1));
         if rng.one_in(8) { Write::Delete } else { Write::Put(document, ttl) }
     }
 
     fn add_writes(&self, rng: &mut Rng, draft: &mut Draft, selection: &Selection, count_max: u64) {
         for _ in 0..rng.between(1, count_max) {
-            draft.write(draw_row(rng, selection), self.draw_write(rng));
+            draft.write(draw_row(rng, selection), self.draw_write(rng, draft, selection.table));
         }
     }
 
@@ -112,7 +116,7 @@ impl RangeSite {
                 draft.write(row, Write::Patch(rng.below(1 << 30)));
             }
             1 => {
-                draft.write(row.clone(), self.draw_write(rng));
+                draft.write(row.clone(), self.draw_write(rng, &draft, row.table));
                 if let WriteOp::Update(value) = draft.ops[0].op.clone() {
                     draft.ops[0].op = WriteOp::Create(value);
                     draft.effects.holds.push(Hold::Result(only(&row), Vec::new()));
@@ -168,7 +172,8 @@ impl RangeSite {
     pub(super) async fn erase_range(&self, rng: &mut Rng, selection: Selection) -> Result<(), RequestError> {
         let erasure = self.cell.new_erasure(vec![(selection.table, selection.keys.clone())]);
         let ops = [erasure.range_ops(), erasure.record_ops()].concat();
-        let effects = Effects { deleted: vec![selection.clone()], erases: true, ..Effects::default() };
+        let effects =
+            Effects { deleted: vec![selection.clone()], erases: true, is_silent: true, ..Effects::default() };
         self.commit_in_race(rng, Draft { ops, effects, ..Draft::default() }, &selection).await?;
         self.revisit(rng, selection).await
     }
@@ -203,7 +208,9 @@ impl RangeSite {
                 return Ok(());
             }
         }
-        rewrite.add_range(&range_op(&selection, RangeAction::Apply { staging, fires_triggers: true }), None);
+        rewrite.effects.is_silent = self.ledger.triggered.contains(&selection.table) && rng.one_in(4);
+        let apply = RangeAction::Apply { staging, fires_triggers: !rewrite.effects.is_silent };
+        rewrite.add_range(&range_op(&selection, apply), None);
         if rng.one_in(2) {
             rewrite.add_range(&range_op(&selection, RangeAction::HoldWrites), Some(since));
             rewrite.effects.holds.push(Hold::Writes(selection.clone(), since));
@@ -216,7 +223,7 @@ impl RangeSite {
         let (tables, selection) = (Tables(self.cell.admin()), Selection::of(table, KeyRange::ALL));
         let event = tables.table_event(TxId::from_be_bytes(&[]), table, TableEvent::Emptied, soon());
         let Some(Transaction { ops, .. }) = Box::pin(event).await? else { return Ok(()) };
-        let effects = Effects { deleted: vec![selection.clone()], ..Effects::default() };
+        let effects = Effects { deleted: vec![selection.clone()], is_silent: true, ..Effects::default() };
         self.commit_in_race(rng, Draft { ops, effects, ..Draft::default() }, &selection).await?;
         self.revisit(rng, selection).await
     }
@@ -263,7 +270,9 @@ impl RangeSite {
         }
         let ranges = || Vec::from_iter(ops.iter().filter_map(RowOp::range));
         self.shared.trace.say(|| format!("transaction {id}: {effects:?}, {:?}", ranges()));
-        self.ledger.open.borrow_mut().insert(id.clone(), (effects, applies));
+        let sent = self.shared.invoked();
+        let open = OpenTransaction { sent, effects: effects.clone(), applies };
+        self.ledger.open.borrow_mut().insert(id.clone(), open);
         let tx = Transaction { id, id_from_client: rng.one_in(2), condition, author: None, ops };
         let hurried = Instant::now() + Duration::from_millis(rng.between(5, 100));
         let deadline = if rng.one_in(10) { hurried } else { soon() };
@@ -280,6 +289,11 @@ impl RangeSite {
                 }
             },
         };
+        if let TxOutcome::Refused(Refusal::Change { why: PatchFault::Duplicate { .. }, .. }) = outcome {
+            self.shared.count("duplicates rejected");
+            let duplicate = Duplicate { sent, rejected: self.shared.responded(), effects };
+            self.ledger.history.borrow_mut().duplicates.push(duplicate);
+        }
         let committed = outcome.committed();
         self.settle(&tx.id, committed);
         self.shared.tally.borrow_mut().add("refusals", committed.is_none().into());

@@ -150,8 +150,13 @@ impl Remote {
             answer if answer.status.is_server_error() || answer.status == 429 => {
                 Err(SourceError::Unavailable(answer.explanation()))
             }
-            answer => source::decode(&answer.body)
-                .unwrap_or_else(|| Err(SourceError::Refused(answer.explanation()))),
+            answer => source::decode(&answer.body).unwrap_or_else(|| {
+                Err(SourceError::Refused(if answer.status.is_success() {
+                    "the response is incomplete or damaged; check any proxy, and retry".to_owned()
+                } else {
+                    answer.explanation()
+                }))
+            }),
         }
     }
 }

@@ -247,9 +247,10 @@ impl Request {
             Command::Write { tx, .. } => of_transaction(tx),
             Command::Begin { begin, .. } => of_transaction(&begin.tx),
             Command::ExtendTtl { .. } => SpaceNeeded::Drive(SpaceUse::Upkeep),
-            // Without an owner, the transaction is not known to have locked any rows.
+            // Without an owner, the transaction is not known to have locked any rows. A client must
+            // still be able to resolve a write that timed out while the disk was filling.
             Command::Ask { asked: TxQuery { question: TxRequest::Decide { owner: None }, .. }, .. } => {
-                SpaceNeeded::Drive(SpaceUse::NewData)
+                SpaceNeeded::Drive(SpaceUse::Upkeep)
             }
             Command::Ask { .. }
             | Command::Settled { .. }

@@ -1,6 +1,7 @@
 //! The cross-cell replication runtime, which operates this cell as a member of its replication
 //! groups. See `crates/features/geo/README.md` for the design.
 
+mod abandoned_syncs;
 mod checking;
 mod copies;
 mod erasures;

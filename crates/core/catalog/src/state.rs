@@ -187,7 +187,8 @@ impl fmt::Debug for CatalogState {
 }
 
 impl CatalogState {
-    fn site(&self) -> SiteId {
+    /// This cell's current site.
+    pub fn site(&self) -> SiteId {
         self.bootstrap_id.map_or(SiteId::UNKNOWN, |id| SiteId(id.0))
     }
 

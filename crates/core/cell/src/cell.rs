@@ -121,6 +121,14 @@ impl Cell {
         Ok(deadline + began.elapsed())
     }
 
+    /// Gives all later writes to replicated rows through this peer a timestamp after `time`. Fails
+    /// like [`Cell::await_timestamp`].
+    pub async fn order_writes_after(&self, time: TxClock, deadline: Instant) -> Result<(), RequestError> {
+        self.await_timestamp(time, deadline).await?;
+        self.peer.issued.note(time);
+        Ok(())
+    }
+
     fn boxed_wait(&self, time: TxClock, deadline: Instant) -> BoxFuture<'_, Result<(), RequestError>> {
         Box::pin(self.peer.await_timestamp(time, deadline))
     }
@@ -251,7 +259,10 @@ impl Cell {
                 false => cohort.read(table, &key, at, deadline).await,
             };
             match read {
-                Ok(read) => return Ok(read),
+                Ok(read) => {
+                    self.peer.issued.note(read.time);
+                    return Ok(read);
+                }
                 Err(error) => self.unless_elsewhere(
                     error,
                     routes.is_alone(slice_index, self.host()) && !cohort.is_relocating(),
@@ -342,7 +353,7 @@ impl Cell {
         loop {
             let routes = router.routes(deadline).await?;
             tx.ops.iter().try_for_each(|op| routes.check_supported(op))?;
-            let admission = routes.state.admit(&mut tx);
+            let admission = self.peer.admit(&routes, &mut tx);
             // Only a first attempt can be rejected here. If the transaction may have run before,
             // its cohort must be asked for the outcome.
             let is_new = !tx.id_from_client && ambiguous.is_none();
@@ -512,7 +523,13 @@ impl Cell {
 
     /// Returns the outcome of a transaction. This call permanently aborts an undecided transaction.
     pub fn tx_status(&self, id: TxId, deadline: Instant) -> BoxFuture<'_, Result<TxStatus, RequestError>> {
-        Box::pin(async move { self.peer.tx_status(&id, deadline).await })
+        Box::pin(async move {
+            let status = self.peer.tx_status(&id, deadline).await?;
+            if let TxStatus::Committed(time) = status {
+                self.peer.issued.note(time);
+            }
+            Ok(status)
+        })
     }
 
     /// Returns the outcome of a transaction, and changes nothing. `None` if the transaction is

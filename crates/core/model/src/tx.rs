@@ -147,6 +147,9 @@ pub enum Attachment {
     /// On every operation of a transaction: the writes belong to the [range
     /// operation](crate::ranges) that committed at this timestamp, and their versions get it too.
     Backdated(TxClock),
+    /// The transaction must get a later timestamp than this one, which a leader has issued.
+    /// Requires cell version 0.10.
+    After(TxClock),
 }
 
 impl Expect {
@@ -288,6 +291,18 @@ pub struct Transaction {
 }
 
 impl Transaction {
+    /// The timestamp that the commit must follow, whatever the state of the rows.
+    #[inline]
+    pub fn timestamp_floor(&self) -> TxClock {
+        let mut floor = self.condition.unwrap_or_default();
+        for attachment in self.ops.iter().flat_map(|op| &op.attached) {
+            if let Attachment::After(time) = attachment {
+                floor = floor.max(*time);
+            }
+        }
+        floor
+    }
+
     /// The total size of the values that the transaction creates or replaces, in bytes.
     pub fn value_bytes(&self) -> usize {
         let size = |op: &RowOp| match &op.op {

@@ -312,6 +312,9 @@ async fn answer<'a>(
     if let Some(cell) = headers.cell {
         view.check_cell(cell)?;
     }
+    if let Some(time) = headers.after_clock()?.filter(|_| changes && *needs != Needs::NoUser) {
+        Box::pin(view.order_writes_after(time)).await?;
+    }
     if let Some(time) = latest_in_headers(&headers).filter(|_| route.takes_timestamps) {
         view.await_timestamp(time).await?;
     }

@@ -149,10 +149,11 @@ async fn peer(stage: Rc<Stage>, index: usize) -> turmoil::Result {
     let cell = Geo::start(cell, Arc::new(links));
     let ((jobs, mut next_job), mut requests) = (unbounded_channel(), stage.wan.listen(number, index));
     stage.jobs.borrow_mut().insert(index, jobs);
+    let latest = Rc::default();
     for _ in 0..if region.machines.len() == 1 { 2 } else { 1 } {
-        spawn_local(Box::pin(clients::live(stage.clone(), number, cell.clone())));
+        spawn_local(Box::pin(clients::live(stage.clone(), number, cell.clone(), Rc::clone(&latest))));
     }
-    spawn_local(clients::rush(stage.clone(), number, cell.clone()));
+    spawn_local(clients::rush(stage.clone(), number, cell.clone(), latest));
     loop {
         tokio::select! {
             biased;

@@ -23,6 +23,7 @@ use crate::cell::scans::meter::MemoryMeter;
 use crate::peer::follower_reads::FollowerReadDemand;
 use crate::peer::routing::router::{Router, unexpected};
 use crate::peer::routing::routes::Place;
+use crate::peer::state::PeerState;
 use crate::rules::wire::{RowRequest, RowResponse};
 use bytes::Bytes;
 use catch_up::CatchUp;
@@ -32,6 +33,7 @@ use skein_cohort::{Changes, ChangesAt, RequestError, Watched};
 use skein_model::probe::{self, Probe};
 use skein_model::{KeyRange, Order, Pick, Slice, TableId, TxClock, Window};
 use skein_storage::rows::{ScanRow, ScanSpec};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -77,6 +79,8 @@ pub enum WatchEvent {
 /// A running watch. Dropping it ends the watch.
 pub struct Watch {
     source: WatchSource,
+    /// The peer that records the timestamps of the returned versions.
+    peer: Weak<PeerState>,
     /// The last returned closed timestamp.
     closed: Option<TxClock>,
     /// When `closed` was returned.
@@ -267,6 +271,7 @@ impl Cell {
             let passing_since = if since == TxClock::ZERO { self.current_time() } else { since };
             let mut watch = Watch {
                 source,
+                peer: Arc::downgrade(&self.peer),
                 closed,
                 said,
                 rows_since: false,
@@ -362,7 +367,15 @@ impl Watch {
         rows_max: usize,
         bytes_max: usize,
     ) -> BoxFuture<'_, Result<WatchEvent, RequestError>> {
-        Box::pin(self.next_event(rows_max, bytes_max))
+        Box::pin(async move {
+            let event = self.next_event(rows_max, bytes_max).await?;
+            if let WatchEvent::Rows(rows) = &event
+                && let Some(peer) = self.peer.upgrade()
+            {
+                peer.issued.note(rows.iter().map(|row| row.time).max().unwrap_or_default());
+            }
+            Ok(event)
+        })
     }
 
     async fn next_event(&mut self, rows_max: usize, bytes_max: usize) -> Result<WatchEvent, RequestError> {

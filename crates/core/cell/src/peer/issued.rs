@@ -5,16 +5,20 @@
 //! cohort only once it is no longer in the future, that is, once the wall clock or some leader's
 //! clock has passed it. A client can therefore never push a clock beyond the cell's most advanced
 //! clock.
+//!
+//! Other cells apply replicated writes in timestamp order. A peer therefore gives each such write a
+//! later timestamp than all that it has returned to clients (a Lamport clock).
 
 use crate::peer::routing::router::unexpected;
-use crate::peer::routing::routes::Place;
+use crate::peer::routing::routes::{Place, Routes};
 use crate::peer::state::PeerState;
 use crate::rules::wire::{RowRequest, RowResponse};
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
+use skein_catalog::Admission;
 use skein_cohort::{Cohort, RequestError};
 use skein_model::limits::FUTURE_MAX_MICROS;
-use skein_model::{FutureTime, Slice, TxClock};
+use skein_model::{Attachment, CellVersion, FutureTime, Slice, Transaction, TxClock};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::sync::Mutex;
@@ -64,6 +68,22 @@ impl PeerState {
             self.issued.note(local);
         }
         wall.max(TxClock(self.issued.latest.load(Ordering::Acquire)))
+    }
+
+    /// Like [`CatalogState::admit`](skein_catalog::CatalogState::admit), but also orders a
+    /// replicated write after everything that this peer has returned.
+    #[inline]
+    pub(crate) fn admit(&self, routes: &Routes, tx: &mut Transaction) -> Admission {
+        let admission = routes.state.admit(tx);
+        if !routes.state.geo.groups.is_empty()
+            && matches!(admission, Admission::Allowed)
+            && routes.state.has(CellVersion::V0_10)
+            && let Some(op) = tx.ops.iter_mut().find(|op| op.origin.is_some())
+            && !op.attached.iter().any(|it| matches!(it, Attachment::After(_)))
+        {
+            op.attached.push(Attachment::After(TxClock(self.issued.latest.load(Ordering::Acquire))));
+        }
+        admission
     }
 
     /// See [`Cell::await_timestamp`](crate::Cell::await_timestamp).

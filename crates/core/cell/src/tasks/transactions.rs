@@ -99,7 +99,7 @@ pub(crate) async fn run(
 
 impl Plan {
     fn of(peer: &PeerState, routes: &Routes, mut tx: Transaction, owner: u64) -> Result<Plan, RequestError> {
-        let admission = routes.state.admit(&mut tx);
+        let admission = peer.admit(routes, &mut tx);
         let anchor = routes.place_at(tx.id.anchor())?;
         // Sort the cohorts by group ID so that all transactions use the same order. Atlas positions
         // are unsuitable because they can change.

@@ -348,7 +348,7 @@ impl Sequencer {
                 return self.record(&tx.id, fingerprint, outcome);
             }
         };
-        let time = plan.time.unwrap_or_else(|| timestamp(plan.after.max(tx.condition.unwrap_or_default())));
+        let time = plan.time.unwrap_or_else(|| timestamp(plan.after.max(tx.timestamp_floor())));
         if backdated.is_none() {
             plan.add_events(tx, observed, time);
         } else if !observed.fired.is_empty() {
@@ -515,7 +515,7 @@ impl Sequencer {
         let mut time = None;
         let checked_until = observed.ranges.values().filter_map(|range| range.held.checked_until).min();
         if judged.ends || checked_until.is_some() {
-            let at = issue(judged.latest.max(tx.condition.unwrap_or_default()));
+            let at = issue(judged.latest.max(tx.timestamp_floor()));
             if checked_until.is_some_and(|until| until < at) {
                 return Err(Stop::Look(Verdict::Reread));
             }

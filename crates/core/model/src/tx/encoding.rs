@@ -25,6 +25,7 @@ pub(super) enum Clause {
     Upkeep,
     CausedBy(Box<Provenance>),
     Backdated(TxClock),
+    After(TxClock),
 }
 
 impl Clause {
@@ -45,6 +46,7 @@ impl Clause {
             Clause::Upkeep => Err(Attachment::Upkeep),
             Clause::CausedBy(cause) => Err(Attachment::CausedBy(cause)),
             Clause::Backdated(time) => Err(Attachment::Backdated(time)),
+            Clause::After(time) => Err(Attachment::After(time)),
         }
     }
 }
@@ -73,6 +75,7 @@ impl From<Attachment> for Clause {
             Attachment::Upkeep => Clause::Upkeep,
             Attachment::CausedBy(cause) => Clause::CausedBy(cause),
             Attachment::Backdated(time) => Clause::Backdated(time),
+            Attachment::After(time) => Clause::After(time),
         }
     }
 }

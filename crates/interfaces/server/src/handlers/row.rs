@@ -62,7 +62,7 @@ pub async fn get(
     at: Option<TxClock>,
     headers: &RequestHeaders<'_>,
 ) -> HttpResult {
-    let scope = view.tag_scope(row.table);
+    let scope = view.tag_scope_of(row.table, Some(&row.key));
     let (condition, mut conditions) =
         (headers.condition_clock()?, Conditions::parse_in(headers, Some(scope))?);
     row.check()?;
@@ -175,7 +175,7 @@ fn show_read(
     headers.reserve(12);
     put_read(headers, reply.read_time);
     put_version(headers, reply.time, reply.read_time);
-    if reply.time < scope.taken_over {
+    if scope.qualifies(reply.time) {
         headers.extend(scope.etag(reply.time).map(|tag| (Some(ETAG), tag)));
     }
     if let Some(author) = author {

@@ -7,7 +7,7 @@ use crate::http::reply::etag_value;
 use http::header::HeaderValue;
 use skein_model::limits::BATCH_ETAGS_MAX;
 use skein_model::number::parse_u64;
-use skein_model::{Expect, TableId, TxClock};
+use skein_model::{Expect, SiteId, TableId, TxClock};
 use std::time::UNIX_EPOCH;
 
 /// The value of an `If-Match` or `If-None-Match` header.
@@ -32,20 +32,32 @@ impl Tags {
 /// The table that ETags refer to. A batch can assign the same timestamp to rows in different
 /// tables, so an ETag also includes the table ID if the version was written before the table took
 /// over its name from another table.
+///
+/// A replica's timestamp can equal that of a newer version in the writer. A replica therefore
+/// includes the table ID combined with its site, so that its ETags match in no other cell.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct TagScope {
     pub(crate) table: TableId,
     /// When the table took over its name from another table, or zero if it never did.
     pub(crate) taken_over: TxClock,
+    pub(crate) site: SiteId,
+    /// Whether another cell is the only writer of the row.
+    pub(crate) is_replica: bool,
 }
 
 impl TagScope {
+    /// Whether the ETag of a version has more than its timestamp.
+    pub(crate) fn qualifies(self, time: TxClock) -> bool {
+        time != TxClock::ZERO && (self.is_replica || time < self.taken_over)
+    }
+
     /// The ETag of a version.
     pub(crate) fn etag(self, time: TxClock) -> Option<HeaderValue> {
-        match time != TxClock::ZERO && time < self.taken_over {
-            true => HeaderValue::try_from(format!("\"0x{:X}-0x{:X}\"", time.0, self.table.0)).ok(),
-            false => etag_value(time),
+        if !self.qualifies(time) {
+            return etag_value(time);
         }
+        let qualifier = self.table.0 ^ if self.is_replica { self.site.0 } else { 0 };
+        HeaderValue::try_from(format!("\"0x{:X}-0x{qualifier:X}\"", time.0)).ok()
     }
 }
 
@@ -240,15 +252,16 @@ fn tags(name: &'static str, values: &[&HeaderValue], scope: Option<TagScope>) ->
     }
 }
 
-/// The version in an ETag, or zero if the ETag might belong to another table. If `trusts_bare` is
-/// set, an unquoted number is accepted as the `time` of a row in this table, as returned by scans.
+/// The version in an ETag, or zero if the ETag might belong to another table or cell. If
+/// `trusts_bare` is set, an unquoted number is accepted as the `time` of a row in this table, as
+/// returned by scans.
 fn entry_time(entry: &str, scope: Option<TagScope>, trusts_bare: bool) -> Option<TxClock> {
     let entry = entry.strip_prefix("W/").or_else(|| entry.strip_prefix("w/")).unwrap_or(entry);
     let inner = entry.strip_prefix('"').map_or(Some(entry), |rest| rest.strip_suffix('"'))?;
     let (time, table) = inner.split_once('-').map_or((inner, None), |(time, table)| (time, Some(table)));
     let (time, table) = (TxClock(parse_u64(time).ok()?), table.map(parse_u64).transpose().ok()?);
     let is_own = |scope: TagScope| match table {
-        Some(table) => table == scope.table.0,
+        Some(table) => table == scope.table.0 || table == scope.table.0 ^ scope.site.0,
         None => scope.taken_over <= time || (trusts_bare && inner == entry),
     };
     Some(if scope.is_none_or(is_own) { time } else { TxClock::ZERO })

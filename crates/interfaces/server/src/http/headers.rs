@@ -94,6 +94,8 @@ pub struct RequestHeaders<'a> {
     pub cell: Option<&'a HeaderValue>,
     pub copies: Option<&'a HeaderValue>,
     pub after: Option<&'a HeaderValue>,
+    /// The timestamp that a write to replicated rows must follow.
+    pub after_clock: Option<&'a HeaderValue>,
     /// Identifies the call attempt for which an external worker is sending a report.
     pub call: Option<&'a HeaderValue>,
     /// The client's credentials.
@@ -147,6 +149,7 @@ impl<'a> RequestHeaders<'a> {
                 "cell" => keep_first(&mut picked.cell, value).then_some("Cell"),
                 "copies" => keep_first(&mut picked.copies, value).then_some("Copies"),
                 "after" => keep_first(&mut picked.after, value).then_some("After"),
+                "after-txclock" => keep_first(&mut picked.after_clock, value).then_some("After-TxClock"),
                 "call" => keep_first(&mut picked.call, value).then_some("Call"),
                 "prefer" => push(&mut picked.prefer, value),
                 "content-type" => keep_first(&mut picked.content_type, value).then_some("Content-Type"),
@@ -272,6 +275,11 @@ impl<'a> RequestHeaders<'a> {
     /// The value of `Condition-TxClock`.
     pub(crate) fn condition_clock(&self) -> HttpResult<Option<TxClock>> {
         self.condition.map(|value| clock("Condition-TxClock", value)).transpose()
+    }
+
+    /// The value of `After-TxClock`.
+    pub(crate) fn after_clock(&self) -> HttpResult<Option<TxClock>> {
+        self.after_clock.map(|value| clock("After-TxClock", value)).transpose()
     }
 
     /// The value of `Transaction-ID`, or the SHA-256 digest of `Idempotency-Key`.

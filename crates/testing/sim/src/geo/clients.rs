@@ -14,6 +14,7 @@ use skein_model::{
     ContentType, Expect, KeyRange, Origin, Pick, RangeAction, RangeOp, Refusal, RowOp, Slice, TableId,
     Transaction, Ttl, TxClock, TxId, Value, WriteOp,
 };
+use std::cell::Cell as Slot;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
@@ -48,6 +49,8 @@ struct GroupClient {
     cell: Geo,
     /// The last row that the client read, and the timestamp of that read.
     seen: Option<(Row, TxClock)>,
+    /// The latest version that any client has read or written through this process.
+    latest: Rc<Slot<TxClock>>,
 }
 
 /// A range deletion that commits only if it deletes exactly the rows that a scan has returned.
@@ -57,8 +60,8 @@ struct RangeDeletion {
 }
 
 /// Sends requests until the scenario stops the clients.
-pub async fn live(stage: Rc<Stage>, region: usize, cell: Geo) {
-    let mut client = GroupClient { stage: stage.clone(), region, cell, seen: None };
+pub async fn live(stage: Rc<Stage>, region: usize, cell: Geo, latest: Rc<Slot<TxClock>>) {
+    let mut client = GroupClient { stage: stage.clone(), region, cell, seen: None, latest };
     while stage.clients_run.get() {
         if stage.regions[region].site.get().is_some() {
             match stage.draw(13) {
@@ -80,10 +83,16 @@ pub async fn live(stage: Rc<Stage>, region: usize, cell: Geo) {
 
 /// Writes to the orders table whenever the scenario requests it, so that writes are in flight when
 /// the writer cell changes.
-pub async fn rush(stage: Rc<Stage>, region: usize, cell: Geo) {
+pub async fn rush(stage: Rc<Stage>, region: usize, cell: Geo, latest: Rc<Slot<TxClock>>) {
     while stage.clients_run.get() {
         if stage.rush.get() == Some(region) {
-            let mut client = GroupClient { stage: stage.clone(), region, cell: cell.clone(), seen: None };
+            let mut client = GroupClient {
+                stage: stage.clone(),
+                region,
+                cell: cell.clone(),
+                seen: None,
+                latest: latest.clone(),
+            };
             tokio::task::spawn_local(Box::pin(async move { client.write_one_of(&[ORDERS], None).await }));
         }
         sleep(Duration::from_millis(70)).await;
@@ -134,11 +143,31 @@ impl GroupClient {
         history.borrow_mut().end(call, self.stage.micros() + TICK_MICROS, response);
     }
 
+    fn saw(&self, time: TxClock) {
+        self.latest.set(self.latest.get().max(time));
+    }
+
+    /// The timestamp that the next replicated write must follow. Some writes pass on that of the
+    /// region's last commit through any peer, like a client that sends `After-TxClock`.
+    async fn order_write(&self) -> TxClock {
+        let (number, last) = {
+            let writes = self.stage.writes.borrow();
+            (writes.len(), writes.iter().rev().filter(|it| it.region == self.region).find_map(|it| it.origin))
+        };
+        if let Some(last) = last.filter(|_| number % 3 == 0)
+            && Box::pin(self.cell.order_writes_after(last.time, deadline())).await.is_ok()
+        {
+            self.saw(last.time);
+        }
+        self.latest.get()
+    }
+
     async fn read(&mut self) {
         let row = self.row(self.stage.pick(&[ORDERS, CARTS]));
         let call = self.begin(Asked::Read { row: row.clone(), at: When::Present });
         if let Ok(read) = Box::pin(self.cell.read(row.table, row.key.clone(), None, deadline())).await {
             let value = read.value.map(|value| value.bytes);
+            self.saw(read.time);
             self.end(call, CallResult::Found { read_time: read.read_time, time: read.time, value });
             self.seen = Some((row, read.read_time));
             self.stage.count("reads");
@@ -167,6 +196,7 @@ impl GroupClient {
         let table = self.stage.pick(&[ORDERS, CARTS]);
         let call = self.begin(Asked::Scan { table, slice: Slice::ALL, at: When::Present });
         if let Ok((until, rows)) = scan(&self.cell, table, Pick::Latest).await {
+            rows.iter().for_each(|row| self.saw(row.time));
             let rows = rows.into_iter().filter_map(|row| Some((row.key, row.time, row.value?.bytes)));
             self.end(call, CallResult::Scanned { until, rows: rows.collect(), complete: true });
             self.stage.count("scans");
@@ -195,6 +225,7 @@ impl GroupClient {
 
     /// Writes a few rows of one of the tables, in the same transaction as a range deletion.
     async fn write_one_of(&mut self, tables: &[TableId], range: Option<RangeDeletion>) {
+        let floor = self.order_write().await;
         let (seen, stage) = (self.seen.take(), &self.stage);
         if !stage.clients_run.get() {
             return;
@@ -268,6 +299,12 @@ impl GroupClient {
             if matches!(response, CallResult::Committed(_) | CallResult::Stale(_) | CallResult::Collision) {
                 return stage.broken.set(Some(format!("one cell has decided write {number}: {response:?}")));
             }
+        }
+        if let CallResult::Committed(time) = response {
+            if is_shared && time <= floor {
+                return stage.broken.set(Some(format!("write {number} has {time}, but began after {floor}")));
+            }
+            self.saw(time);
         }
         {
             let write = &mut stage.writes.borrow_mut()[number];

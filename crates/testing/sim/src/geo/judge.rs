@@ -389,7 +389,8 @@ impl Judge<'_> {
     /// Checks that replication preserves atomicity and order. A snapshot must not contain part of a
     /// batch. If it contains a write, it must also contain the writes that finished before that
     /// write began. Between two steps of a divided backlog, that holds only if the earlier write
-    /// also has the earlier timestamp.
+    /// also has the earlier timestamp. The clients check that it has wherever the cell can know the
+    /// order.
     fn order(&self, cell: &Remains, versions: &HeldRows) -> Result<(), String> {
         let facts = self.stage.facts.borrow();
         let Some(from) = facts.steady_from else { return Ok(()) };

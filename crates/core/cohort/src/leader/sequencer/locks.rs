@@ -150,7 +150,7 @@ impl Sequencer {
         if INTENTS_MAX <= self.locks.len() || INTENTS_BYTES_MAX <= self.locks.bytes() {
             return Verdict::TooMany;
         }
-        let after = plan.after.max(tx.condition.unwrap_or_default());
+        let after = plan.after.max(tx.timestamp_floor());
         let prepared = prepare.then(|| plan.time.unwrap_or_else(|| issue(after)));
         if let Some(time) = prepared.filter(|_| !planted::is(Bug::LostTrigger)) {
             plan.add_events(tx, observed, time);

@@ -76,6 +76,11 @@ impl View<'_> {
         }
     }
 
+    /// Makes the request's writes to replicated rows follow this timestamp.
+    pub(crate) async fn order_writes_after(&self, time: TxClock) -> HttpResult<()> {
+        Ok(self.state.cell.order_writes_after(time, self.deadline()).await?)
+    }
+
     /// Whether a read of this row needs [`View::prepare_rows`].
     #[inline]
     pub(crate) fn concerns_groups(&self, table: TableId, key: &[u8], headers: &RequestHeaders<'_>) -> bool {

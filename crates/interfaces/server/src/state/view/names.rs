@@ -9,7 +9,21 @@ use skein_model::{Expect, TableId, Transaction, TxClock};
 impl View<'_> {
     /// The ETag scope for this table's rows.
     pub(crate) fn tag_scope(&self, table: TableId) -> TagScope {
-        TagScope { table, taken_over: self.state.catalog.borrow().table_names.taken_over(table) }
+        self.tag_scope_of(table, None)
+    }
+
+    /// Like [`View::tag_scope`], for the ETags in a response about the row with this `key`.
+    pub(crate) fn tag_scope_of(&self, table: TableId, key: Option<&[u8]>) -> TagScope {
+        let catalog = self.state.catalog.borrow();
+        let range =
+            key.filter(|_| !catalog.geo.groups.is_empty()).and_then(|key| catalog.geo.range_of(table, key));
+        let is_replica = range.is_some_and(|(group, range)| range.writer().is_some_and(|it| it != group.me));
+        TagScope {
+            table,
+            taken_over: catalog.table_names.taken_over(table),
+            site: catalog.site(),
+            is_replica,
+        }
     }
 
     /// Whether a client may have obtained this timestamp from an earlier table with the same name.

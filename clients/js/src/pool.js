@@ -41,6 +41,9 @@ async function complete({ status, header, read }) {
   return new HttpResponse(status, header, concat(chunks));
 }
 
+/** @param {Call} call */
+const isRead = ({ method }) => method === "GET" || method === "HEAD";
+
 export class Pool {
   #transport;
   #token;
@@ -48,6 +51,8 @@ export class Pool {
   #name = randomHex(4);
   #number = 0;
   #closed = false;
+  /** The latest timestamp in a response about replicated rows; zero before the first one. */
+  #latestReplicated = 0;
   /** @type {Map<string, {failures: number, until: number}>} */
   #resting = new Map();
   /** @type {Set<AbortController>} */
@@ -91,11 +96,44 @@ export class Pool {
     }
     const topology = Topology.parse(response.json(), new URL(address).protocol);
     if (!topology) throw new Fault("the response is not from a Skein peer", false);
-    this.cell ??= topology.cell;
-    if (this.cell === topology.cell) return topology;
-    const [found, wanted] = [topology.cell, this.cell].map((cell) => `0x${cell.toString(16)}`);
+    this.#checkCell(address, topology.cell);
+    return topology;
+  }
+
+  /** Accepts only the first cell that responds. @param {string} address @param {bigint} id */
+  #checkCell(address, id) {
+    this.cell ??= id;
+    if (this.cell === id) return;
+    const [found, wanted] = [id, this.cell].map((cell) => `0x${cell.toString(16)}`);
     const why = `belongs to cell ${found}, but this client expects cell ${wanted}`;
     throw new Fault(`it ${why}`, false, new WrongCell(`${address} ${why}`));
+  }
+
+  /**
+   * The headers that keep a client of replicated rows in its cell, and its writes in order. A proxy
+   * may send each request to a different cell.
+   * @param {Call} call
+   */
+  #affinity(call) {
+    if (!this.#latestReplicated) return {};
+    const after = isRead(call) ? undefined : String(this.#latestReplicated);
+    return { cell: `0x${this.cell?.toString(16)}`, "after-txclock": after };
+  }
+
+  /**
+   * Records the timestamps of a response about replicated rows, or rejects it if it is from another
+   * cell. A write that has committed there is passed on.
+   * @param {string} address @param {Call} call @param {Head} head
+   */
+  #checkAffinity(address, call, { header }) {
+    const id = header("cell");
+    if (!id || !/^0x[\da-f]+$/i.test(id)) return;
+    this.#latestReplicated ||= 1;
+    this.cell ??= BigInt(id);
+    if (this.cell !== BigInt(id) && !isRead(call) && header("origin-txclock")) return;
+    this.#checkCell(address, BigInt(id));
+    const times = ["value", "read"].map((name) => Number(header(`${name}-txclock`)) || 0);
+    this.#latestReplicated = Math.max(this.#latestReplicated, ...times);
   }
 
   /**
@@ -188,8 +226,9 @@ export class Pool {
     return {
       /** @returns {Promise<Head>} */
       send: async () => {
-        const whole = { ...call, headers: { ...common, ...call.headers } };
+        const whole = { ...call, headers: { ...common, ...this.#affinity(call), ...call.headers } };
         const head = await this.#transport.send(address, whole, controller.signal, greet);
+        this.#checkAffinity(address, call, head);
         this.#resting.delete(address);
         const read = async () => {
           const chunk = await head.read();

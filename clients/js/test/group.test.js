@@ -4,7 +4,7 @@ import assert from "node:assert/strict";
 import { writeFileSync } from "node:fs";
 import { test } from "node:test";
 import { z } from "zod";
-import { connect } from "../src/index.js";
+import { WrongCell, connect } from "../src/index.js";
 import { solo } from "./peers.js";
 
 test("latest returns the newest version, and names the missing cells", async (t) => {
@@ -32,4 +32,22 @@ test("latest returns the newest version, and names the missing cells", async (t)
   assert.equal((await latest()).exists, false);
   await ams.kill();
   assert.deepEqual((await here.latest("a b")).missing, ["ams"]);
+});
+
+test("behind a proxy, a client stays in its cell and orders its writes", async () => {
+  let cell = "0xa1";
+  /** @type {Headers[]} */
+  const sent = [];
+  /** @param {unknown} _ @param {RequestInit} [init] */
+  const fetch = async (_, init) => {
+    sent.push(new Headers(init?.headers));
+    const times = { "value-txclock": "5", "read-txclock": "7", "origin-txclock": "5@0x1" };
+    return new Response("1", { headers: { cell, "content-type": "application/json", ...times } });
+  };
+  const orders = (await connect("localhost:7070", { fetch, routing: false })).table("orders");
+  await orders.get("a");
+  await orders.put("a", 2);
+  assert.deepEqual([sent.at(-1)?.get("cell"), sent.at(-1)?.get("after-txclock")], ["0xa1", "7"]);
+  cell = "0xb2";
+  await assert.rejects(orders.get("a"), WrongCell);
 });

@@ -1,7 +1,11 @@
 """Two cells of a replication group."""
 
 import json
+from email.message import Message
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from threading import Thread
 
+import pytest
 from cell import Peer, eventually
 
 import skeindb
@@ -33,3 +37,41 @@ def test_latest_returns_the_newest_version_and_names_the_missing_cells(tmp_path,
         assert not eventually(latest)
         peers["ams"].kill()
         assert carts.latest("a b").missing == ["ams"]
+
+
+def test_behind_a_proxy_a_client_takes_no_rows_from_another_cell_and_orders_its_writes() -> None:
+    cell = "0xA1"
+    sent: list[Message] = []
+
+    class Proxy(BaseHTTPRequestHandler):
+        protocol_version = "HTTP/1.1"
+
+        def do_GET(self) -> None:
+            self.rfile.read(int(self.headers.get("content-length", 0)))
+            sent.append(self.headers)
+            body = b'{"cell": "0xA1", "peers": [], "cohorts": []}'
+            headers = {"content-type": "application/json", "content-length": str(len(body))}
+            if self.path != "/flock":
+                headers |= {"cell": cell, "value-txclock": "5", "read-txclock": "7"}
+            self.send_response(200)
+            for name, value in headers.items():
+                self.send_header(name, value)
+            self.end_headers()
+            self.wfile.write(body)
+
+        def do_PUT(self) -> None:
+            self.do_GET()
+
+    with ThreadingHTTPServer(("127.0.0.1", 0), Proxy) as proxy:
+        Thread(target=proxy.serve_forever, daemon=True).start()
+        try:
+            with skeindb.connect(f"127.0.0.1:{proxy.server_port}") as db:
+                orders = db.table("orders")
+                orders.get("a")
+                orders.put("a", 2)
+                assert (sent[-1]["cell"], sent[-1]["after-txclock"]) == ("0xA1", "7")
+                cell = "0xB2"
+                with pytest.raises(skeindb.WrongCell):
+                    orders.get("b")
+        finally:
+            proxy.shutdown()

@@ -21,6 +21,7 @@ from .cache import Cache
 from .effects import Connect, Link, Send, Steps
 from .hashing import partition_key, row_hash
 from .http import Call, HttpResponse, Reader, Verdict
+from .recent import RecentRows
 from .settings import Settings, parse_address
 from .values import MALFORMED, KeyRange, TableName
 
@@ -76,6 +77,8 @@ class Peers:
         self.topology = Topology({"peers": [], "cohorts": []})
         self.seen = 0
         """The latest timestamp of any read or write of this client."""
+        self._latest_replicated = 0
+        """The latest timestamp in a response about replicated rows; zero before the first one."""
         self._tls = settings.tls()
         self._headers = "user-agent: skeindb-python\r\n"
         if settings.token:
@@ -96,6 +99,7 @@ class Peers:
         self.close()
         self.name = os.urandom(4).hex()
         self.cache = Cache(self.settings.cache_bytes)
+        self.recent = RecentRows()
         self.claims: dict[int, Claim] = {}
         """The claims of running transactions, by their age."""
         self._lock = threading.Lock()
@@ -186,21 +190,45 @@ class Peers:
             cell, topology = int(flock["cell"], 16), Topology(flock)
         except MALFORMED as why:
             raise self.failed(address, f"it sent an invalid topology: {why!r}", False) from None
-        if self.cell is None:
-            self.cell = cell
-        if cell != self.cell:
-            fault = self.failed(address, f"it belongs to cell 0x{cell:X}", False)
-            fault.refusal = WrongCell(address, cell, self.cell)
-            raise fault
+        self._check_cell(address, cell)
         if topology.addresses != self.topology.addresses:
             self._spare = list(dict.fromkeys(self.topology.addresses + self._spare))[:SPARE_MAX]
         self.topology = topology
         self._refreshed = monotonic()
         self._refresh_at = self._refreshed + REFRESH_SECONDS
 
+    def _check_cell(self, address: str, cell: int) -> None:
+        if self.cell is None:
+            self.cell = cell
+        if cell != self.cell:
+            fault = self.failed(address, f"it belongs to cell 0x{cell:X}", False)
+            fault.refusal = WrongCell(address, cell, self.cell)
+            raise fault
+
+    def check_affinity(self, address: str, response: HttpResponse, is_read: bool) -> None:
+        """Records the timestamps of a response about replicated rows, or rejects it if it is from
+        another cell. A proxy may send each request to a different one."""
+        try:
+            cell = int(response.headers.get("cell", ""), 16)
+        except ValueError:
+            return
+        times = [response.number(f"{name}-txclock") or 0 for name in ("value", "read")]
+        with self._lock:
+            self._latest_replicated = max(
+                1, self._latest_replicated, *(times if cell == self.cell else [])
+            )
+        # A write that has committed in the other cell cannot be reported as failed.
+        if is_read or "origin-txclock" not in response.headers:
+            self._check_cell(address, cell)
+
     def _message(self, address: str, call: Call) -> bytes:
         id = f"{self.name}-{next(self._numbers)}"
-        return call.message(f"host: {address}\r\nx-request-id: {id}\r\n{self._headers}")
+        headers = f"host: {address}\r\nx-request-id: {id}\r\n{self._headers}"
+        if self._latest_replicated and call is not _FLOCK:
+            headers += f"cell: 0x{self.cell:X}\r\n"
+            if call.method != "GET":
+                headers += f"after-txclock: {self._latest_replicated}\r\n"
+        return call.message(headers)
 
     def connect(self, address: str, until: float) -> Connect:
         host, _, port = address.rpartition(":")
@@ -265,11 +293,14 @@ class Peers:
     def fetch(self, address: str, call: Call, until: float) -> Steps[HttpResponse]:
         reader = yield from self.start(address, call, until)
         try:
-            return (yield from reader.response(until))
+            response = yield from reader.response(until)
         except ConnectionError as why:
             raise self.failed(address, why, True) from None
         finally:
             self.finish(address, reader)
+        if "cell" in response.headers:
+            self.check_affinity(address, response, call.method in ("GET", "HEAD"))
+        return response
 
 
 def after_seen(time: int, seen: int) -> int:

@@ -8,6 +8,8 @@
 //! Each new connection first requests the peer's cell ID. The address may have been reassigned to
 //! another cell, and rows must not be written to the wrong database.
 
+mod affinity;
+
 use crate::config::Token;
 use crate::error::Refused;
 use crate::response::HttpResponse;
@@ -26,6 +28,7 @@ use skein_model::limits::VALUE_BYTES_MAX;
 use skein_model::ports::{self, Ports};
 use skein_model::{Backoff, CellId, locked};
 use std::collections::BTreeMap;
+use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 use tokio::runtime::{self, Handle};
@@ -98,7 +101,7 @@ pub(crate) enum Fault {
     /// The peer rejected the credentials while the connection was being opened, and did not receive
     /// the request.
     Unauthenticated(String, Box<Refused>),
-    /// The peer belongs to a different cell, with the given ID, and did not receive the request.
+    /// The peer belongs to a different cell, with the given ID, and has changed nothing.
     Foreign(CellId),
     /// The peer may have received the request.
     Ambiguous(String),
@@ -113,6 +116,8 @@ pub(crate) struct Pool {
     endpoints: Mutex<BTreeMap<Arc<str>, EndpointPool>>,
     /// Set when the first peer responds.
     cell: Mutex<Option<CellId>>,
+    /// The latest timestamp in a response about replicated rows; zero before the first one.
+    latest_replicated: AtomicU64,
 }
 
 /// The connections and failure history for one address.
@@ -194,6 +199,7 @@ impl Pool {
             token,
             endpoints: Mutex::new(BTreeMap::new()),
             cell: Mutex::new(cell),
+            latest_replicated: AtomicU64::new(0),
         }
     }
 
@@ -279,6 +285,7 @@ impl Pool {
         request_id: &str,
         until: Instant,
     ) -> Result<HttpResponse, Fault> {
+        let call = &*self.with_affinity(call);
         // The peer may close a shared connection before it receives the request. If so, retry once.
         let mut tries = if call.is_small() { 2 } else { 0 };
         while 0 < tries
@@ -294,6 +301,7 @@ impl Pool {
                     if response.status == 400 && response.header(OWN_CONNECTION).is_some() {
                         break;
                     }
+                    self.check_affinity(call, response.status, &response.headers)?;
                     return Ok(response);
                 }
                 Ok(Err(gone)) if gone.sent => {
@@ -387,14 +395,18 @@ impl Pool {
         request_id: &str,
         until: Instant,
     ) -> Result<(Sender, Response<Incoming>), Fault> {
-        let mut request = self.request(address, call, request_id)?;
+        let mut request = self.request(address, &self.with_affinity(call), request_id)?;
+        let checked = |sender, response: Response<Incoming>| {
+            self.check_affinity(call, response.status().as_u16(), response.headers())?;
+            Ok((sender, response))
+        };
         // The peer may have closed an idle connection, in which case `send` hands the request back.
         while let Some(mut sender) = self.with(address, EndpointPool::take_idle) {
             if !matches!(timeout_at(until, sender.ready()).await, Ok(Ok(()))) {
                 continue;
             }
             request = match self.send(address, &mut sender, request, until).await? {
-                Ok(response) => return Ok((sender, response)),
+                Ok(response) => return checked(sender, response),
                 Err(unsent) => unsent,
             };
         }
@@ -402,7 +414,7 @@ impl Pool {
             return Err(Fault::NotSent(format!("{address} sent an unexpected response")));
         };
         match self.send(address, &mut sender, request, until).await? {
-            Ok(response) => Ok((sender, response)),
+            Ok(response) => checked(sender, response),
             Err(_) => {
                 self.failed(address);
                 Err(Fault::NotSent(format!("{address} closed the connection")))

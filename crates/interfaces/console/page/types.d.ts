@@ -123,6 +123,14 @@ export interface Plan {
   advice: string | null;
 }
 
+export interface Erasure {
+  id: string;
+  done: boolean;
+  waitingFor: string[];
+  /** The copies that could not be removed. */
+  notes: string[];
+}
+
 export interface TableInfo {
   id: string;
   name?: string | null;

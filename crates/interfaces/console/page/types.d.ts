@@ -127,6 +127,8 @@ export interface Erasure {
   id: string;
   done: boolean;
   waitingFor: string[];
+  /** Other cells that may still have the rows. If there are any, it will never be done. */
+  unconfirmed?: string[];
   /** The copies that could not be removed. */
   notes: string[];
 }

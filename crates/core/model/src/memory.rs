@@ -14,7 +14,8 @@
 //! If the budget is small, a valid response may never fit in it. A few responses at a time are
 //! therefore allowed to exceed the budget (an *overdraft*), so that a retry can eventually succeed.
 //! Each share is limited to one overdraft, so a slow reader cannot block another user or an
-//! administrator.
+//! administrator. The caches shrink to make room for overdrafts, and while the process exceeds its
+//! budget, a user gets one only if no other user has one.
 
 use crate::Transaction;
 use bytes::Bytes;
@@ -151,7 +152,7 @@ impl MemoryBudget {
     fn overdrafts(&self) -> (&AtomicBool, &AtomicUsize, usize) {
         let own = self.share.as_ref().map_or(&self.shared.is_overdrawn, |share| &share.is_overdrawn);
         let kind = usize::from(!self.is_administrator());
-        (own, &self.shared.overdrafts[kind], OVERDRAFTS_MAX[kind])
+        (own, &self.shared.overdrafts[kind], if self.is_scarce() { 1 } else { OVERDRAFTS_MAX[kind] })
     }
 
     fn try_overdraw(&self) -> bool {
@@ -286,6 +287,9 @@ impl Permit {
             self.release(self.bytes - bytes);
         } else if !self.try_grow(bytes - self.bytes) {
             self.has_overdraft = self.has_overdraft || self.may_overdraw(bytes) && self.budget.try_overdraw();
+            if self.has_overdraft {
+                self.budget.note_surge();
+            }
             return self.has_overdraft;
         }
         self.end_overdraft();
@@ -405,6 +409,9 @@ mod tests {
         };
         let slow = overdraw(&eve, 90).unwrap();
         assert!(overdraw(&eve, 90).is_none());
+        budget.set_scarce(true);
+        assert!(overdraw(&bob, 90).is_none(), "the process has no room for a second one");
+        budget.set_scarce(false);
         let _second = overdraw(&bob, 90).unwrap();
         assert!(overdraw(&third, 90).is_none());
         let full = fill(&budget, ShareKind::User, true);

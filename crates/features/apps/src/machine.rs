@@ -18,10 +18,15 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::UnixStream;
 use tokio::process::{Child, Command};
+use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
 /// How long a worker may take to start and to load its code.
 const LOADS_WITHIN: Duration = Duration::from_millis(4500);
+/// Larger reports are received in turn, because they are charged only once they are complete.
+const SMALL_REPORT_BYTES_MAX: usize = 256 << 10;
+/// The bytes of large reports that may be arriving from all workers together.
+static ARRIVING_BYTES: Semaphore = Semaphore::const_new(REPORT_BYTES_MAX);
 
 /// Starts `PROGRAM work` for each built-in worker. `crates/features/worker/README.md` describes the
 /// framing.
@@ -136,6 +141,10 @@ impl Process {
         if REPORT_BYTES_MAX < length {
             return Err(io::Error::other(format!("the worker's report exceeds {REPORT_BYTES_MAX} bytes")));
         }
+        let _turn = match SMALL_REPORT_BYTES_MAX < length {
+            true => Some(ARRIVING_BYTES.acquire_many(length as u32).await.map_err(io::Error::other)?),
+            false => None,
+        };
         let mut frame = vec![0; length];
         self.socket.read_exact(&mut frame).await?;
         Ok(frame.into())

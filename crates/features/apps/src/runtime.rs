@@ -17,6 +17,7 @@ mod fetches;
 mod idempotency;
 mod inspection;
 mod key_tables;
+mod memory;
 mod old_code;
 mod peers;
 mod pools;
@@ -28,6 +29,7 @@ pub use admin::{AdminError, Upload};
 pub use calls::{CallMode, CallRequest, Called};
 pub use dead::Replayed;
 pub(crate) use inspection::{EventAction, EventFilter, EventId};
+pub(crate) use memory::charge_replies;
 
 use crate::rules::error::AppError;
 use crate::rules::protocol::Call;
@@ -36,7 +38,9 @@ use crate::workers::{CallId, PendingAttempts, Platform, Reported};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use skein_catalog::CatalogState;
-use skein_cell::{Cell, Next, ReadReply, RequestError, ScanRequest, ScanRow, Service, TxOutcome};
+use skein_cell::{
+    Cell, MemoryBudget, Next, ReadReply, RequestError, ScanRequest, ScanRow, Service, ShareKind, TxOutcome,
+};
 use skein_model::access::UserNumber;
 use skein_model::apps::App;
 use skein_model::system_tables::APP_CODE;
@@ -62,6 +66,8 @@ struct Runtime {
     cell: Cell,
     catalog: watch::Receiver<Arc<CatalogState>>,
     platform: Box<dyn Platform>,
+    /// The share of the request memory that all handlers use.
+    memory: MemoryBudget,
     pools: pools::Pools,
     pending_attempts: PendingAttempts,
     borrowed_workers: peers::BorrowedWorkers,
@@ -92,6 +98,7 @@ impl Apps {
         let (pools, pending_attempts, borrowed_workers, lanes, watchers, stats) = Default::default();
         let (catalog, stopping) = (cell.catalog().state(), watch::channel(false).0);
         let apps = Apps(Arc::new(Runtime {
+            memory: cell.request_memory().share(ShareKind::User),
             cell,
             catalog,
             platform,

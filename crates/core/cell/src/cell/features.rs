@@ -11,6 +11,7 @@ use bytes::Bytes;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use skein_cohort::{EventArrivals, RequestError};
+use skein_model::memory::MemoryBudget;
 use skein_model::{HostId, RaftGroupId, Slice, TxClock};
 use skein_transport::CallError;
 use tokio::time::Instant;
@@ -102,6 +103,11 @@ impl Cell {
     /// The size of the block cache in bytes, from which a feature can derive its own cache size.
     pub fn cache_bytes(&self) -> u64 {
         self.peer.options.cache_bytes
+    }
+
+    /// The memory for requests, which a feature shares with the clients and the other peers.
+    pub fn request_memory(&self) -> &MemoryBudget {
+        &self.peer.options.memory
     }
 
     /// A random number. It is not cryptographically secure.

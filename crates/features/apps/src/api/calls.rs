@@ -2,6 +2,7 @@
 //! runs.
 
 use super::permissions;
+use crate::runtime::charge_replies;
 use crate::{Apps, CallMode, CallRequest, Called, Due, RunId, parse_delay};
 use base64::Engine as _;
 use bytes::Bytes;
@@ -9,6 +10,7 @@ use http::header::{CACHE_CONTROL, LOCATION};
 use http::{HeaderValue, StatusCode};
 use skein_model::access::{Action, Caller};
 use skein_model::limits::VALUE_BYTES_MAX;
+use skein_model::memory::holding;
 use skein_model::{ContentType, Value};
 use skein_server::View;
 use skein_server::http::headers::{RequestHeaders, clip};
@@ -80,7 +82,7 @@ pub(super) async fn call(
             Kind::AppRefused | Kind::AppFailed | Kind::RunFailed | Kind::TooLarge | Kind::BadRequest
         )
     };
-    let problem = match permissions::replies(view, app, run, until).await {
+    let problem = match replies_of(view, app, run, until).await {
         Ok(Some(replies)) => return gathered(view, replies, headers),
         Err(problem) if is_result(problem.kind) => problem,
         // The request is already durably queued, so report it as accepted even if waiting for its
@@ -99,6 +101,18 @@ pub(super) async fn call(
         }
     };
     Err(problem.header(LOCATION, location(app, run)))
+}
+
+/// Waits for the stored replies of a run, and charges them to the user.
+async fn replies_of(
+    view: &View<'_>,
+    app: &str,
+    run: RunId,
+    until: Instant,
+) -> HttpResult<Option<Vec<Value>>> {
+    let replies = permissions::replies(view, app, run, until).await?;
+    let charged = replies.map(|replies| charge_replies(view.config().memory, replies)).transpose();
+    charged.map_err(|_| Problem::no_memory_for_answer())
 }
 
 fn mode_of(query: Option<&str>, headers: &RequestHeaders<'_>) -> HttpResult<CallMode> {
@@ -202,7 +216,10 @@ fn gathered(view: &View<'_>, mut replies: Vec<Value>, headers: &RequestHeaders<'
         }
     };
     let mut response = whole("", "");
-    // The call has already taken effect, so it is too late to reject it for lack of memory.
+    // The call has already taken effect, so it is too late to reject it for lack of memory. Large
+    // replies have a reservation, which covers a copy too.
+    let value =
+        if replies.is_empty() { value } else { Value { bytes: holding(value.bytes, replies), ..value } };
     put_value(&mut response, counted(view.config().memory, value.clone()).unwrap_or(value));
     response.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
     Ok(response)
@@ -227,13 +244,8 @@ pub(super) async fn run(
     if verb == Verb::Delete {
         return cancel(view, permissions::apps(view, &Action::Call(app))?, app, run).await;
     }
-    match permissions::replies(
-        view,
-        app,
-        run,
-        Instant::now() + wait.map(wait_of).transpose()?.unwrap_or_default(),
-    )
-    .await?
+    match replies_of(view, app, run, Instant::now() + wait.map(wait_of).transpose()?.unwrap_or_default())
+        .await?
     {
         Some(replies) => gathered(view, replies, headers),
         None => Ok(accepted(app, run)),

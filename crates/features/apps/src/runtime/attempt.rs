@@ -5,6 +5,7 @@ mod ranges;
 
 use super::Apps;
 use super::draft::{Draft, Emitted, Row, Seen};
+use super::memory::{Reservation, replies_weight};
 use super::stats::Running;
 use crate::rules::error::AppError;
 use crate::rules::manifest::{Listener, addressed, check_callable, listeners};
@@ -22,6 +23,7 @@ use skein_cell::{RequestError, ScanRow};
 use skein_model::access::{Action, Caller, Principal, TableRef};
 use skein_model::apps::{App, AppVersion, Secret};
 use skein_model::limits::{BATCH_BYTES_MAX, BATCH_OPS_MAX, VALUE_BYTES_MAX};
+use skein_model::memory::write_weight;
 use skein_model::{Cost, KeyRange, RowOp, TableId, TtlRule, TxClock, Value, WriteOp, row_hash};
 use skein_server::handlers::ranges::RANGE_OPS_MAX;
 use std::sync::Arc;
@@ -264,12 +266,13 @@ pub(super) struct Attempt<'a> {
     secrets: Vec<Secret>,
     /// Why the attempt has failed, if it has.
     pub(super) cause: Cause,
+    memory: Reservation,
 }
 
 impl<'a> Attempt<'a> {
     pub(super) fn new(apps: &'a Apps, scope: Scope, earlier: &'a Draft) -> Attempt<'a> {
         let (draft, replies, lease, running, handler, key, seed, asked, drawn) = Default::default();
-        let (secrets, cause) = Default::default();
+        let (secrets, cause, memory) = Default::default();
         Attempt {
             apps,
             scope,
@@ -285,6 +288,7 @@ impl<'a> Attempt<'a> {
             drawn,
             secrets,
             cause,
+            memory,
         }
     }
 
@@ -399,6 +403,7 @@ impl<'a> Attempt<'a> {
                 Request::Secret(name) => self.secret(&name).await,
                 Request::Id(table) => self.draw_key(&table),
             };
+            let answer = answer.and_then(|json| self.charge(json.len()).map(|()| json));
             message = ToWorker::Response(match answer {
                 Ok(json) => json,
                 Err(Stop::Error(AppError::Failed(why))) => Object::new().with("error", &why).end(),
@@ -479,7 +484,20 @@ impl<'a> Attempt<'a> {
     async fn end(&mut self, reply: Option<Value>) -> Result<(), Stop> {
         self.replies.extend(reply);
         self.check_limits()?;
+        self.charge(0)?;
+        self.memory.attach_to(&mut self.replies);
         self.check_scans().await
+    }
+
+    /// Reserves the memory for the transaction, its replies and a message to the worker.
+    fn charge(&mut self, message_bytes: usize) -> Result<(), Stop> {
+        let Draft { reads, writes, emits, bytes, memory, .. } = &mut self.draft;
+        let weight = write_weight(reads.len() + writes.len() + emits.len(), *bytes + message_bytes);
+        self.memory.cover(&self.apps.0.memory, weight + replies_weight(&self.replies))?;
+        if memory.is_empty() && !self.memory.is_empty() {
+            memory.push(self.memory.clone());
+        }
+        Ok(())
     }
 
     /// Makes sure that the commit validates the ranges on which the transaction's writes depend.
@@ -538,7 +556,8 @@ impl<'a> Attempt<'a> {
         for mut item in report.replies {
             self.replies.extend(item.value()?);
         }
-        self.check_limits()
+        self.check_limits()?;
+        self.charge(0)
     }
 
     /// Like [`Attempt::check_limits`], but cheap enough to call for every item in a report.

@@ -7,6 +7,7 @@
 use super::Apps;
 use super::attempt::{Attempt, Scope, Stop};
 use super::draft::{Draft, Emitted};
+use super::memory::charge_replies;
 use crate::rules::error::AppError;
 use crate::rules::idempotency::Output;
 use crate::rules::manifest::{addressed, check_callable};
@@ -222,6 +223,13 @@ impl Apps {
                     Ok(Err(AppError::Rows(RequestError::StaleAccess))) => {
                         self.refresh(deadline).await?;
                         return Err(RequestError::StaleAccess.into());
+                    }
+                    Ok(Ok(Called::Replied(replies))) => {
+                        let charged = charge_replies(&self.0.memory, replies).map(Called::Replied);
+                        // The leader may have committed writes.
+                        let unknown =
+                            |error: AppError| AppError::Unknown(format!("the reply was dropped: {error}"));
+                        return if call.is_forwarded { charged.map_err(unknown) } else { charged };
                     }
                     Ok(answer) => return answer,
                     Err(may_have_arrived) => call.is_ambiguous = may_have_arrived && call.is_forwarded,
@@ -476,6 +484,7 @@ impl Apps {
         }
         // If there are no effects, only the record of the result is written.
         let is_needed = |op: &RowOp| has_effects || op.table == APP_RUNS;
+        let _memory = draft.memory.clone();
         let ops = draft.into_ops().into_iter().filter(is_needed).chain(own_ops).collect();
         Ok(self.commit(ops, author, deadline).await?.is_ok())
     }

@@ -6,6 +6,7 @@
 //! timestamp.
 
 use super::Apps;
+use super::memory::Reservation;
 use crate::rules::error::AppError;
 use crate::rules::manifest::Listener;
 use crate::rules::rows::{Due, Event, Input, RunPlace, Sender};
@@ -60,6 +61,8 @@ pub(super) struct Draft {
     pub(super) absent_values: BTreeMap<(TableId, Index), BTreeMap<IndexKey, TxClock>>,
     /// The number of rows in `reads` that scans have returned.
     pub(super) scanned: usize,
+    /// The memory of large transactions, which must stay reserved until the commit ends.
+    pub(super) memory: Vec<Reservation>,
 }
 
 fn size(op: &RowOp) -> usize {
@@ -178,6 +181,7 @@ impl Draft {
         self.bytes += next.bytes;
         self.scans += next.scans;
         self.scanned += next.scanned;
+        self.memory.extend(next.memory);
     }
 
     /// Converts the draft into the operations to commit.

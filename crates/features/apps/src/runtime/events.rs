@@ -563,6 +563,7 @@ impl Apps {
             );
         }
         let author = effects.as_ref().and_then(|(_, scope)| scope.user.author());
+        let _memory = effects.as_ref().map(|(draft, _)| draft.memory.clone());
         if let Some((mut draft, scope)) = effects {
             if draft.needs_snapshot() && scope.snapshot.is_none() {
                 return Err(Stop::Again);

@@ -2,7 +2,7 @@
 
 use super::backups::{back_up, ends, path, solo};
 use crate::support::peers::Ground;
-use crate::support::wire::ask;
+use crate::support::wire::{Connection, ask, head};
 use crate::support::{noise, within};
 use std::collections::BTreeSet;
 
@@ -27,6 +27,28 @@ fn a_batch_whose_index_entries_exceed_the_budget_is_rejected() {
     let rejected = write(175);
     assert!(rejected.status == 413 && rejected.text().contains("--memory"), "{rejected:?}");
     assert_eq!(write(2).status, 200);
+}
+
+#[test]
+#[ignore = "takes ten seconds or more; .ci/run includes it"]
+fn unread_replies_of_handlers_count_against_the_request_memory() {
+    let ground = Ground::new();
+    let peer = solo(&path(&ground, "db"), &["--memory", "128MiB", "--request-timeout", "60s"]);
+    let code = "export const limits = { cpuMillis: 60000, memoryBytes: 134217728 }
+        export function large() { return 'x'.repeat(12e6) }
+        export function small() { return 1 }";
+    assert_eq!(ask(&peer.server.admin, "PUT", "/admin/apps/a", &[], code.as_bytes()).status, 200);
+    let call = |path| ask(&peer.server.http, "POST", path, &[], b"").status;
+    // One reply fits in the share of the apps, and a second one overdraws it.
+    let unread = [(); 2].map(|()| {
+        let mut connection = Connection::open(&peer.server.http);
+        connection.send(&head("POST", "/a@large", &[], b"")).unwrap();
+        connection.wait_for_bytes();
+        connection
+    });
+    assert_eq!([call("/a@large"), call("/a@small")], [503, 200]);
+    drop(unread);
+    within(|| (call("/a@large") == 200).then_some(()));
 }
 
 #[test]

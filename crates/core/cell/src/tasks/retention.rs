@@ -19,6 +19,7 @@ use skein_model::ages::Ages;
 use skein_model::planted::{self, Bug};
 use skein_model::system_tables::DROPPED_TABLES;
 use skein_model::{RaftGroupId, Retain, TableEvent, TableId, TxClock, TxId, TxOutcome, row_hash};
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -49,8 +50,7 @@ impl Job for ApplyRetention {
         let mut tables = state.retention();
         for chunks in cohorts.iter().flat_map(|(_, cohort)| cohort.rows().chunks_tables()) {
             let owner = chunks.owner_of_chunks().filter(|owner| state.schema.has(*owner));
-            // Chunk tables inherit the retention of their owning table. If the owner is not in the
-            // schema, any existing horizon is left as it is.
+            // Chunk tables inherit the retention of their owning table.
             tables.extend(owner.map(|owner| (chunks, state.schema.retain(owner))));
         }
         // Reshardings are identified by the catalog version at which they began. If none is in
@@ -97,6 +97,15 @@ impl Job for ApplyRetention {
                         .map(|hold| hold.from.max(hold.longest.map_or(TxClock::ZERO, &oldest)))
                         .fold(oldest(retain).max(early), TxClock::min)
                 };
+                // A table without a name gets its own horizon when it is shortened, and that
+                // horizon must advance with the default one from then on.
+                let (rows, mut tables) = (cohort.rows(), Cow::Borrowed(&tables));
+                for table in rows.tables_with_own_horizon().into_iter().chain(shortened.keys().copied()) {
+                    if pressure::is_unnamed_with_default(&rows, &state.schema, table) {
+                        tables.to_mut().insert(table, Retain::default());
+                    }
+                }
+                drop(rows);
                 let raised = cohort.raise_horizons(&tables, &unless_held, over, deadline).await;
                 match raised.and(purge_old_tables(peer, &cohort, &oldest, deadline).await) {
                     // If leadership has moved, the new leader raises the horizons.

@@ -7,6 +7,7 @@
 //! compaction after a restart rebuilds them. Sizes are measured after a table's own compression,
 //! but before the compression of files.
 
+use super::Rows;
 use super::codec::{decode_stamp, split_head_key};
 use super::outcomes::Lifetime;
 use super::retention::Horizons;
@@ -358,6 +359,20 @@ impl Garbage {
             joined.uncertain_until = joined.uncertain_until.max(newer.uncertain_until);
             newer.spans.iter().for_each(|span| joined.add(span.until, span.bytes));
         }
+    }
+}
+
+impl Rows {
+    /// The tables that have a horizon of their own, in no particular order.
+    pub fn tables_with_own_horizon(&self) -> Vec<TableId> {
+        self.meta_read().horizons.tables.keys().copied().collect()
+    }
+
+    /// The tables for which [`Rows::history`] may count versions, possibly with duplicates.
+    pub fn tables_with_history(&self) -> Vec<TableId> {
+        let garbage = lock(&self.inner.garbage);
+        let ledgers = garbage.ledgers.keys().chain(garbage.before_recount.keys());
+        ledgers.filter(|(keyspace, _)| *keyspace == Keyspace::Past).map(|(_, table)| *table).collect()
     }
 }
 

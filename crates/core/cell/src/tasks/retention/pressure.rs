@@ -12,7 +12,7 @@ use skein_api::format::size;
 use skein_cohort::Cohort;
 use skein_model::{RaftGroupId, Retain, Schema, TableId, TxClock};
 use skein_storage::rows::Rows;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -68,7 +68,7 @@ impl DiskPressure {
         // The alert lasts until the retention is complete again, or there is plenty of room.
         let is_shortened = |(_, cohort): &(RaftGroupId, Cohort)| {
             let (rows, due) = (cohort.rows(), Retain::default().oldest_readable(cohort.now()));
-            default_tables(schema).any(|table| due < rows.horizon(table))
+            default_tables(&rows, schema).into_iter().any(|table| due < rows.horizon(table))
         };
         let is_over = |history: &mut u64| {
             drives.values().all(|it| 4 * i128::from(*history) < it.room) || !cohorts.iter().any(is_shortened)
@@ -142,11 +142,26 @@ fn usages(peer: &PeerState, schema: &Schema, cohorts: &[(RaftGroupId, Cohort)]) 
 
 /// The size of the history of each table that has the default retention.
 fn histories(rows: &Rows, schema: &Schema) -> impl Iterator<Item = (TableId, u64)> {
-    default_tables(schema).map(|table| (table, rows.history(table).kept_at_least))
+    default_tables(rows, schema).into_iter().map(|table| (table, rows.history(table).kept_at_least))
 }
 
-fn default_tables(schema: &Schema) -> impl Iterator<Item = TableId> {
-    schema.tables().filter(|(_, table)| table.retain == Retain::SinceYesterday).map(|(_, table)| table.id)
+/// The tables with the default retention, without their hidden tables.
+fn default_tables(rows: &Rows, schema: &Schema) -> BTreeSet<TableId> {
+    let named = schema.tables().filter(|(_, it)| it.retain == Retain::SinceYesterday).map(|(_, it)| it.id);
+    let stored = rows.tables_with_history().into_iter().chain(rows.tables_with_own_horizon());
+    let unnamed = stored.filter(|table| is_unnamed_with_default(rows, schema, *table));
+    named.chain(unnamed.map(|table| table.owner_of_chunks().unwrap_or(table))).collect()
+}
+
+/// Whether a table, or the owner of a table of chunks, is not in the schema and has the default
+/// retention. A dropped table keeps its history, and so does one that has lost its name while it
+/// had more history than the default.
+pub(super) fn is_unnamed_with_default(rows: &Rows, schema: &Schema, table: TableId) -> bool {
+    let owner = table.owner_of_chunks().unwrap_or(table);
+    !owner.is_reserved()
+        && !schema.has(owner)
+        && rows.table_state(owner).is_none_or(|state| state.dropped().is_none())
+        && rows.default_horizon() <= rows.horizon(owner)
 }
 
 /// Halves the distance from `horizon` to `latest` until that frees space.

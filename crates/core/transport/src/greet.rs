@@ -481,7 +481,7 @@ async fn admit(
     certificate: Option<&CertificateDer<'static>>,
 ) -> Result<PeerInfo, Refused> {
     let peer = check(board, theirs, expected, certificate)?;
-    let informed = board.require_revocations(&peer).await;
+    let informed = board.require_revocations(&peer, theirs.incarnation).await;
     let Some(source) = RevocationCheck::new(board, &peer).revoked_by().await else {
         return informed.map(|()| peer).map_err(|text| Refused::us(Reason::Revocations, text));
     };

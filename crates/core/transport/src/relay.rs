@@ -13,7 +13,7 @@ use crate::greet::{self, Greeted};
 use crate::hello::Route;
 use crate::network::Io;
 use futures_util::FutureExt;
-use futures_util::future::{select_ok, try_join};
+use futures_util::future::{BoxFuture, select_ok, try_join};
 use skein_model::planted::{self, Bug};
 use skein_model::{HostId, splitmix};
 use std::io;
@@ -148,6 +148,19 @@ impl Connections {
         relay: HostId,
         relay_addr: SocketAddr,
     ) -> Result<Relayed, String> {
+        let (io, tunnel) = self.open_tunnel(host, relay, relay_addr).await?;
+        let greeted = greet::connect(self, io, tunnel.origin.number, Some(host), Route::Via(relay)).await;
+        let greeted = greeted.map_err(|refused| refused.text)?;
+        Ok(Relayed { conn: greeted.conn(self, tunnel.origin, 0), greeted, tunnel })
+    }
+
+    /// Returns a byte stream to `host`, and the enclosing connection to the relay.
+    async fn open_tunnel(
+        &self,
+        host: HostId,
+        relay: HostId,
+        relay_addr: SocketAddr,
+    ) -> Result<(Box<dyn Io>, Arc<Conn>), String> {
         let io = self.options.network.connect(relay_addr).await.map_err(|error| error.to_string())?;
         let number = self.next_id();
         let origin = Origin { opener: self.options.identity.host, number, dialled: None };
@@ -155,9 +168,17 @@ impl Connections {
         let outer = outer.map_err(|refused| refused.text)?;
         let (tunnel, Greeted { mut io, first, .. }) = (outer.conn(self, origin, 0), outer);
         io.write_all(&first).await.map_err(|error| error.to_string())?;
-        let greeted = greet::connect(self, io, number, Some(host), Route::Via(relay)).await;
-        let greeted = greeted.map_err(|refused| refused.text)?;
-        Ok(Relayed { conn: greeted.conn(self, origin, 0), greeted, tunnel })
+        Ok((io, tunnel))
+    }
+
+    /// Opens a byte stream to `host` through a random relay, after the delay in which a direct
+    /// attempt usually succeeds. The future is boxed because handshakes call this function.
+    pub(crate) fn tunnel_to(&self, host: HostId) -> BoxFuture<'_, Option<Box<dyn Io>>> {
+        Box::pin(async move {
+            sleep(STAGGER).await;
+            let (relay, addr) = self.state().relay_candidates(host).pop()?;
+            Some(self.open_tunnel(host, relay, addr).await.ok()?.0)
+        })
     }
 
     /// Acts as the relay between an admitted peer and `target`, until either end closes the tunnel.

@@ -10,12 +10,16 @@
 //! the hosts that decide on revocations. That quorum includes the peer itself and the host to be
 //! admitted, so a cell starts whenever a majority of its catalog runs. A new peer does not know the
 //! voters yet, and waits for a list from one of its seeds.
+//!
+//! A connected voter counts as heard, because its revocations arrive with the catalog. A peer that
+//! is connected to a majority therefore asks nobody, and one in a minority partition admits nobody.
 
 use crate::api::{Handler, PeerInfo, Revocation};
 use crate::connections::Connections;
 use crate::refusal::Reason;
 use crate::{addresses_of, greet};
-use futures_util::future::join_all;
+use futures_util::FutureExt;
+use futures_util::future::{join_all, select_ok};
 use skein_model::{HostId, locked};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -29,6 +33,8 @@ use tokio::time::{Instant, sleep, timeout_at};
 const ADDRS_MAX: usize = 16;
 /// If [`watch_for_pauses`] has not run for this long, the process may have missed a revocation.
 const PAUSE: Duration = Duration::from_secs(2);
+/// For this long, a connected peer counts the voters that have provided a list as heard.
+const RECENT: Duration = Duration::from_secs(5);
 
 /// A revocation list, with the peer that sent it.
 type List = (PeerInfo, Vec<Revocation>);
@@ -49,9 +55,13 @@ impl Round {
         if voters.is_empty() {
             return !self.has_sources || !self.responders.is_empty();
         }
-        let is_heard = |host: &&HostId| self.responders.contains(*host) || present.contains(*host);
-        voters.iter().any(|hosts| hosts.len() < 2 * hosts.iter().filter(is_heard).count())
+        is_majority(voters, |host| self.responders.contains(host) || present.contains(host))
     }
+}
+
+/// Whether a majority of any of the sets of voters has been heard.
+fn is_majority(voters: &[BTreeSet<HostId>], is_heard: impl Fn(&HostId) -> bool) -> bool {
+    voters.iter().any(|hosts| hosts.len() < 2 * hosts.iter().filter(|host| is_heard(host)).count())
 }
 
 /// The revocation lists that other peers have sent since this process started.
@@ -81,6 +91,15 @@ impl Default for RevocationLists {
 }
 
 impl RevocationLists {
+    /// Whether the `present` hosts and those that have recently provided a list are a majority.
+    fn is_current(&self, voters: &[BTreeSet<HostId>], present: &[HostId]) -> bool {
+        let last_round = self.last_round.try_lock().ok();
+        let recent = last_round.as_deref().and_then(Option::as_ref).filter(|it| it.ended.elapsed() < RECENT);
+        is_majority(voters, |host| {
+            present.contains(host) || recent.is_some_and(|round| round.responders.contains(host))
+        })
+    }
+
     /// If the process was suspended, waits until the lists have been requested again.
     async fn await_resumption(&self) {
         if PAUSE < self.awake.borrow().elapsed() {
@@ -95,7 +114,7 @@ pub(crate) async fn watch_for_pauses(board: Arc<Connections>) {
     while !*board.stopped.borrow() {
         sleep(PAUSE / 4).await;
         let was_paused = PAUSE < board.revocations.awake.borrow().elapsed();
-        if was_paused && !board.learn_revocations(None).await {
+        if was_paused && !board.learn_revocations(None, &[]).await {
             board.revocations.is_outdated.store(true, Ordering::Relaxed);
             board.conns().iter().for_each(|conn| conn.kill());
         }
@@ -149,17 +168,18 @@ impl<'a> RevocationCheck<'a> {
 impl Connections {
     /// Fetches the lists before `peer` is admitted, if this peer may have missed a revocation. The
     /// error explains why the admission must wait.
-    pub(crate) async fn require_revocations(&self, peer: &PeerInfo) -> Result<(), String> {
+    pub(crate) async fn require_revocations(&self, peer: &PeerInfo, incarnation: u64) -> Result<(), String> {
         if self.options.tls.is_none() {
             return Ok(());
         }
         let lists = &self.revocations;
         lists.await_resumption().await;
-        let is_connected = !self.state().peers.is_empty();
-        if is_connected && !lists.is_outdated.load(Ordering::Relaxed) {
+        let conns = if lists.is_outdated.load(Ordering::Relaxed) { Vec::new() } else { self.conns() };
+        if conns.iter().any(|it| it.peer.identity == peer.identity && it.incarnation == incarnation) {
             return Ok(());
         }
-        if self.learn_revocations(Some(peer)).await {
+        let connected: Vec<HostId> = conns.into_iter().map(|conn| conn.peer.identity.host).collect();
+        if self.learn_revocations(Some(peer), &connected).await {
             lists.is_outdated.store(false, Ordering::Relaxed);
             return Ok(());
         }
@@ -171,35 +191,47 @@ impl Connections {
         ))
     }
 
-    /// Fetches the lists, and returns whether enough peers have provided one. `applicant` is the
-    /// peer that is waiting for admission.
-    async fn learn_revocations(&self, applicant: Option<&PeerInfo>) -> bool {
+    /// Fetches the lists if necessary, and returns whether enough peers have been heard.
+    /// `applicant` is the peer that is waiting for admission, and `connected` are the hosts whose
+    /// connections have not been interrupted.
+    async fn learn_revocations(&self, applicant: Option<&PeerInfo>, connected: &[HostId]) -> bool {
         let Some(handler) = self.handler() else { return false };
         let voters = handler.revocation_voters();
-        let mut present = vec![self.options.identity.host];
+        let mut present = [&[self.options.identity.host][..], connected].concat();
+        if !connected.is_empty() && (voters.is_empty() || self.revocations.is_current(&voters, &present)) {
+            return true;
+        }
+        let missing: Option<BTreeSet<HostId>> = (!connected.is_empty())
+            .then(|| voters.iter().flatten().copied().filter(|host| !present.contains(host)).collect());
         if let Some(peer) =
             applicant.filter(|it| voters.iter().any(|hosts| hosts.contains(&it.identity.host)))
         {
             present.push(peer.identity.host);
             locked(&self.revocations.voter_addrs).insert(peer.identity.host, peer.addr);
         }
-        let round = self.fetch_revocations(&*handler).await;
+        let round = self.fetch_revocations(&*handler, missing).await;
         round.suffices(&voters, &present) || self.options.trusts_unchecked_peers
     }
 
-    /// Fetches the lists from all sources. Concurrent calls share one round of requests.
-    async fn fetch_revocations(&self, handler: &dyn Handler) -> Round {
+    /// Fetches the lists of the given voters, or else of all sources. Concurrent calls share one
+    /// round of requests.
+    async fn fetch_revocations(&self, handler: &dyn Handler, voters: Option<BTreeSet<HostId>>) -> Round {
         let called = Instant::now();
         let mut last_round = self.revocations.last_round.lock().await;
         if let Some(round) = last_round.as_ref().filter(|round| called <= round.ended) {
             return round.clone();
         }
-        let mut sources = BTreeSet::from_iter(handler.revocation_sources().await);
-        sources.extend(locked(&self.revocations.voter_addrs).values().map(SocketAddr::to_string));
+        let mut sources = BTreeSet::new();
+        if voters.is_none() {
+            sources.extend(handler.revocation_sources().await);
+            sources.extend(locked(&self.revocations.voter_addrs).values().map(SocketAddr::to_string));
+        }
         // Use less than half of the handshake timeout, because both ends may fetch the lists during
         // the same handshake.
         let deadline = Instant::now() + self.options.timeouts.handshake * 2 / 5;
-        let fetches: Vec<_> = sources.iter().map(|name| self.fetch_lists(name, deadline)).collect();
+        let of_sources = sources.iter().map(|name| self.fetch_lists(name, deadline).boxed());
+        let of_voters = voters.iter().flatten().map(|host| self.fetch_list_of(*host, deadline).boxed());
+        let fetches: Vec<_> = of_sources.chain(of_voters).collect();
         let results: Vec<_> = join_all(fetches).await.into_iter().flatten().collect();
         let has_sources = results.iter().any(|result| !matches!(result, Err(Reason::Oneself)));
         let lists: BTreeMap<_, _> =
@@ -209,6 +241,21 @@ impl Connections {
         // Cap the timestamp at the deadline, so that the lists do not count as fresh if the process
         // was suspended during the requests.
         last_round.insert(Round { ended: Instant::now().min(deadline), responders, has_sources }).clone()
+    }
+
+    /// Fetches a host's list directly or, in a partial partition, through a relay.
+    async fn fetch_list_of(&self, host: HostId, deadline: Instant) -> Vec<Result<List, Reason>> {
+        let addr = self.state().book.get(&host).copied();
+        let direct = async move { self.options.network.connect(addr?).await.ok() }.boxed();
+        let attempts = [direct, self.tunnel_to(host)].map(|stream| {
+            async move {
+                let io = stream.await.ok_or(Reason::Other)?;
+                greet::list_revocations(self, io).await.map_err(|refused| refused.reason)
+            }
+            .boxed()
+        });
+        let first = timeout_at(deadline, select_ok(attempts)).await;
+        vec![first.unwrap_or(Err(Reason::Slow)).map(|(list, _)| list)]
     }
 
     async fn fetch_lists(&self, name: &str, deadline: Instant) -> Vec<Result<List, Reason>> {

@@ -75,6 +75,7 @@ struct Partition {
     b: Peer,
     relays: Vec<Peer>,
     is_repaired: Arc<AtomicBool>,
+    network: MemoryNetwork,
 }
 
 impl Partition {
@@ -97,7 +98,7 @@ impl Partition {
             a.transport.send_ordered(relay.addr(), Bytes::new());
         }
         until("the relays", || a.connected().len() == peers.len()).await;
-        Partition { a, b, relays: peers, is_repaired }
+        Partition { a, b, relays: peers, is_repaired, network }
     }
 
     /// Whether a request from host 1 reaches host 2 within a minute of retries.
@@ -208,6 +209,21 @@ async fn a_relay_closes_the_tunnel_of_a_revoked_peer() {
     partition.relays[0].notes.revoked.lock().unwrap().push(Revocation::Host(partition.a.host));
     sleep(Duration::from_secs(2)).await;
     assert_eq!(partition.b.connected(), []);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_peer_that_reaches_no_voter_directly_gets_the_revocation_list_through_a_relay() {
+    let ca = make_ca().unwrap();
+    let partition =
+        Partition::start(1, |options| options.tls = Some(tls(&ca, &ca, options.identity.host.0))).await;
+    let Partition { a, b, relays, .. } = &partition;
+    a.notes.voters.lock().unwrap().push([b.host].into());
+    // The outsider is reachable, but only host 2 can vouch for it.
+    let of_outsider = Options { tls: Some(tls(&ca, &ca, 9)), ..options(&partition.network, 9) };
+    let outsider = Peer::start(of_outsider).await;
+    outsider.knows(a);
+    outsider.ask(a, ECHO, "").await.unwrap();
+    assert_eq!(a.connected().len(), relays.len() + 1);
 }
 
 #[tokio::test(start_paused = true)]

@@ -268,6 +268,32 @@ async fn a_peer_admits_nobody_until_a_majority_of_the_voters_has_provided_its_li
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_connected_minority_admits_nobody_until_the_partition_heals() {
+    let (network, ca) = (MemoryNetwork::new(), make_ca().unwrap());
+    let start = |host| Peer::start(with(options(&network, host), tls(&ca, &ca, host)));
+    let [cut_off, neighbour, third] = [start(1).await, start(2).await, start(3).await];
+    let [stolen, honest] = [start(8).await, start(9).await];
+    cut_off.notes.sources.lock().unwrap().extend([2, 3].map(addr));
+    cut_off.notes.voters.lock().unwrap().push([1, 2, 3, 4, 5].map(HostId).into());
+    [&neighbour, &third].into_iter().for_each(|other| cut_off.knows(other));
+    [&stolen, &honest].into_iter().for_each(|other| other.knows(&cut_off));
+    cut_off.ask(&neighbour, ECHO, "").await.unwrap();
+
+    network.silence(third.addr(), true);
+    third.notes.revoked.lock().unwrap().push(Revocation::Host(stolen.host));
+    tokio::time::sleep(std::time::Duration::from_secs(6)).await;
+    let why = stolen.ask(&cut_off, ECHO, "").await.unwrap_err().to_string();
+    assert!(why.contains("cannot check whether"), "{why}");
+    cut_off.ask(&neighbour, ECHO, "").await.unwrap();
+
+    network.silence(third.addr(), false);
+    tokio::time::sleep(std::time::Duration::from_secs(1)).await;
+    honest.ask(&cut_off, ECHO, "").await.unwrap();
+    let why = stolen.ask(&cut_off, ECHO, "").await.unwrap_err().to_string();
+    assert!(why.contains("reports that"), "{why}");
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_new_peer_waits_for_the_list_of_a_seed_unless_it_is_told_not_to() {
     for (seed, trusts_unchecked_peers, admits) in [(2, false, false), (2, true, true), (1, false, true)] {
         let (network, ca) = (MemoryNetwork::new(), make_ca().unwrap());

@@ -429,9 +429,10 @@ async fn serve(
     drop(reserved_ports);
     let peer = cell.monitor().peers().into_iter().find(|peer| peer.is_me).and_then(|peer| peer.peer_addr);
     let addrs = Addresses { http: server.http_addr(), admin: server.admin_addr() };
-    output::out(welcome(&args.dir, identity, &config, &addrs, peer.as_deref()));
+    let has_users = cell.state().access.has_users();
+    output::out(welcome(&args.dir, identity, &config, &addrs, peer.as_deref(), has_users));
     output::out(first_hint(&cell, &config, &addrs, &args.import));
-    if config.access == Access::Users && first_admin.is_none() && !cell.state().access.has_users() {
+    if config.access == Access::Users && first_admin.is_none() && !has_users {
         let dir = args.dir.display();
         let admin = local(addrs.admin);
         // A peer that is still joining does not know whether the cell has users.
@@ -603,12 +604,19 @@ fn welcome(
     config: &CheckedConfig,
     addrs: &Addresses,
     peer: Option<&str>,
+    has_users: bool,
 ) -> String {
     let scheme = config.scheme();
     let (http, admin) = (listener(scheme, addrs.http), listener(scheme, addrs.admin));
     let open = match config.access {
         Access::Everybody => "   (open: without users, anyone on the network can change everything)",
         Access::ThisMachine | Access::Users => "",
+    };
+    let users = match config.access {
+        Access::ThisMachine if !has_users => {
+            "users      none known: every account on this machine has full access until `skein user add`\n  "
+        }
+        _ => "",
     };
     let etcd = config
         .etcd_addrs
@@ -624,7 +632,7 @@ fn welcome(
     format!(
         "skein {version}{solo}\n  host       {host}, cell {cell}\n  directory  {dir}\n  rows       {http}{open}\n  \
          peers      {peers}\n  admin      {admin}\n  console    {scheme}://{console}/console/\n  \
-         {etcd}memory     {budget} ({setting}; {of} {available})",
+         {etcd}{users}memory     {budget} ({setting}; {of} {available})",
         version = crate::VERSION,
         console = local(addrs.admin),
         peers = match (config.peer_addr, peer) {

@@ -4,9 +4,9 @@
 use crate::monitor::partitions;
 use skein_api::operating::{Diagnosis, diagnose};
 use skein_api::status::CellStatus;
-use skein_server::View;
 use skein_server::http::problem::{HttpResult, Kind, Problem};
 use skein_server::http::reply::{JSON, whole};
+use skein_server::{Access, View};
 
 #[derive(serde::Serialize)]
 struct StatusBody {
@@ -16,13 +16,16 @@ struct StatusBody {
     status: CellStatus,
     #[serde(skip_serializing_if = "Option::is_none")]
     partitions: Option<serde_json::Value>,
+    /// Whether this peer serves requests without credentials.
+    open: bool,
 }
 
 pub(crate) async fn status(view: &View<'_>) -> HttpResult {
     let monitor = view.cell()?.monitor();
     let (status, partitions) = tokio::join!(monitor.status(view.deadline()), partitions::describe(view));
-    let body =
-        serde_json::to_vec(&StatusBody { diagnosis: diagnose(&status), status, partitions: partitions? });
+    let open = view.server_config().access != Access::Users && !view.catalog().access.has_users();
+    let body = StatusBody { diagnosis: diagnose(&status), status, partitions: partitions?, open };
+    let body = serde_json::to_vec(&body);
     // Serialising strings, numbers and lists to JSON cannot fail.
     let body =
         body.map_err(|error| Problem::new(Kind::Internal, format!("cannot serialise the status: {error}")))?;

@@ -222,7 +222,8 @@ fn in_force(answer: &HttpResponse) -> String {
         Ok(Changed { waits_for }) if waits_for.is_empty() => "in effect on all peers".to_owned(),
         Ok(Changed { waits_for }) => format!(
             "in effect, except on peers that are currently unreachable: {}; they will apply the change \
-             when they reconnect, and accept no token for longer than 20 s until then",
+             when they reconnect, and accept no token for longer than 20 s until then; if these are the \
+             cell's first users, those peers stay open until then",
             waits_for.join(", ")
         ),
         Err(_) => "changed, but the server did not say on which peers".to_owned(),

@@ -2,11 +2,12 @@
 
 use http::Response;
 use skein_api::access::{NewTokenBody, TokenBody, UserBody};
-use skein_catalog::AccessChange;
+use skein_catalog::{AccessChange, CatalogState};
 use skein_cell::AccessChanged;
 use skein_model::TxClock;
-use skein_model::access::{FIRST_ADMIN, NewToken, Replaced, SecretHash, TokenId};
+use skein_model::access::{AccessRefusal, FIRST_ADMIN, NewToken, Replaced, SecretHash, TokenId};
 use skein_model::limits::ACCESS_BYTES_MAX;
+use skein_model::system_tables::MARKERS;
 use skein_server::View;
 use skein_server::http::body::Body;
 use skein_server::http::headers::{RequestHeaders, clip};
@@ -26,8 +27,21 @@ const SEEN_WITHIN: Duration = Duration::from_secs(3);
 
 /// Handles GET: returns the access list.
 pub(crate) fn get(view: &View<'_>, headers: &RequestHeaders<'_>) -> HttpResult {
-    let access = view.catalog().access.clone();
-    unless_known(headers, access.list_version(), || whole(TEXT, access.text().to_owned()))
+    let catalog = view.catalog();
+    unless_known(headers, catalog.access.list_version(), || whole(TEXT, annotated(&catalog)))
+}
+
+/// The access list, with a comment if a name in it is no longer that of the table to which the
+/// permissions apply.
+fn annotated(catalog: &CatalogState) -> String {
+    let text = catalog.access.text();
+    // No permission is bound to a system table, so a name that is not in use counts as moved.
+    let id = |name: &str| Some(catalog.schema.table(name).map_or(MARKERS, |table| table.id));
+    let Err(AccessRefusal::TableMoved { table }) = catalog.access.put_list(text, None, id) else {
+        return text.to_owned();
+    };
+    let note = format!("// The permissions on {table} apply to the table that had this name earlier.\n");
+    if text.contains(&note) { text.to_owned() } else { format!("{}\n{note}", text.trim_end()) }
 }
 
 /// Handles PUT: replaces the entire access list.

@@ -142,3 +142,13 @@ fn the_etcd_api_reports_revisions_from_before_the_grant_as_compacted() {
     assert!(!watch(3, "compact_revision").contains("old1"));
     assert!(watch(4, "new2").contains("new1"));
 }
+
+#[test]
+fn the_access_list_points_out_permissions_on_a_renamed_table() {
+    let cell = Locked::new();
+    cell.user("web", "read orders");
+    let has_note = || cell.admin(&cell.root, "GET", "/admin/access", "").text().contains("on orders apply");
+    assert!(!has_note());
+    assert!(cell.admin(&cell.root, "PATCH", "/admin/tables/orders", r#"{"name":"sales"}"#).status < 300);
+    assert!(has_note());
+}

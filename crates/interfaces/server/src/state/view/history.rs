@@ -58,9 +58,10 @@ impl View<'_> {
 
     fn needs_history(&self, time: TxClock, floor: TxClock) -> Box<Problem> {
         let detail = format!(
-            "User {} may read these rows from timestamp {floor} on, and needs the permission \"history\" \
+            "User {} may read these rows from {} ({floor}) on, and needs the permission \"history\" \
              to read them at {time}. Nothing changed.",
-            self.user.name()
+            self.user.name(),
+            skein_api::format::moment(floor)
         );
         Problem::new(Kind::Forbidden, detail).member("oldest", floor.0)
     }

@@ -560,11 +560,12 @@ class Db:
         limit: int | None = None,
         *,
         prefix: str | None = None,
+        reverse: bool = False,
         phantoms: str | None = None,
     ) -> list[Row]:
         """Reads a range of rows. With `phantoms="allowed"`, an insert into it is no conflict."""
-        question = _range(table, start, end, prefix) | _present(limit=limit, phantoms=phantoms)
-        rows = self._attempt.ask("scan", question)["rows"]
+        options = _present(limit=limit, reverse=reverse or None, phantoms=phantoms)
+        rows = self._attempt.ask("scan", _range(table, start, end, prefix) | options)["rows"]
         return self._unpack_rows(table, rows)
 
     def count(
@@ -599,13 +600,14 @@ class Db:
         *,
         start: str | float | datetime = _UNSET,
         end: str | float | datetime = _UNSET,
+        prefix: str | None = None,
         limit: int | None = None,
         reverse: bool = False,
         phantoms: str | None = None,
     ) -> list[Row]:
         """Finds the rows whose indexed field equals `value`, or is in the range [start, end).
 
-        `phantoms` is as for `scan`.
+        `prefix` restricts the rows' keys. `phantoms` is as for `scan`.
         """
         bounds = {"is": value, "from": start, "to": end}
         bounds = {name: it for name, it in bounds.items() if it is not _UNSET}
@@ -615,7 +617,8 @@ class Db:
                 accepted = "a str, a finite number, a bool or a datetime"
                 raise TypeError(f"a query takes {accepted}, not {it!r}")
         options = _present(limit=limit, reverse=reverse or None, phantoms=phantoms, **bounds)
-        rows = self._attempt.ask("query", {"table": table, "index": index, **options})["rows"]
+        question = {"table": table, "index": index} | _present(prefix=prefix) | options
+        rows = self._attempt.ask("query", question)["rows"]
         return self._unpack_rows(table, rows)
 
     def secret(self, name: str) -> str:

@@ -50,6 +50,8 @@ export interface KeyRange {
 }
 
 export interface QueryOptions extends ScanOptions {
+  /** Finds only the rows whose keys have this prefix. */
+  prefix?: string;
   limit?: number;
   reverse?: boolean;
 }
@@ -83,11 +85,11 @@ export interface Db extends Context {
     from?: string | number | null,
     to?: string | number | null,
     limit?: number | null,
-    options?: ScanOptions,
+    options?: ScanOptions & { reverse?: boolean },
   ): Row<T, K>[];
   scan<T = unknown, K = string>(
     table: string,
-    options: KeyRange & ScanOptions & { limit?: number },
+    options: KeyRange & ScanOptions & { limit?: number; reverse?: boolean },
   ): Row<T, K>[];
   /** The number of rows in a key range. */
   count(table: string, options?: KeyRange & ScanOptions): number;

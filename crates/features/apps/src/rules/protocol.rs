@@ -210,6 +210,7 @@ pub(crate) struct RangeRequest {
     from: Option<String>,
     to: Option<String>,
     pub(crate) limit: Option<usize>,
+    pub(crate) reverse: bool,
     pub(crate) phantoms: Option<String>,
 }
 
@@ -232,6 +233,8 @@ impl RangeRequest {
 pub(crate) struct QueryRequest {
     pub(crate) table: String,
     pub(crate) index: String,
+    /// Restricts the query to the rows whose keys begin with this.
+    pub(crate) prefix: String,
     #[serde(deserialize_with = "even_null")]
     pub(crate) is: Option<Box<RawValue>>,
     #[serde(deserialize_with = "even_null")]

@@ -8,6 +8,7 @@ const { parse, stringify } = JSON
 const WRITE = 0, EMIT = 1, REPLIES = 2
 const SETTINGS = ["table", "on", "allow", "limits"] // the exports that are not handlers
 const NUMBERS_WRITTEN_MAX = 1000
+const RESPELLED = /(?:\.\d*0|-0|\d[eE][+-]?\d+)[\s,}\]]|0\.0{6}/ // may be a number such as 1.0
 
 let native // the functions of `script.rs`
 const handlers = new Map()
@@ -19,6 +20,8 @@ const bugs = new WeakSet() // errors for invalid requests and values
 const doublesRead = new Set() // the long doubles that this call has received
 const numbersWritten = new Set() // the long numbers that `JSON.stringify` has written outside steps
 const mediaTypes = new Map() // of the rows that this transaction has read, unless they are JSON
+const rowSpellings = new Map() // of the numbers in the rows that this transaction has read
+let spelling // the exports of `spelling.js`, once this call has received such a number
 let exact // the lossless JSON of the JavaScript client
 let races // the exports of `races.js`, if the app has workflows
 
@@ -55,19 +58,29 @@ function encodeInRequest(part) {
   return part instanceof Date ? `"${part.toISOString()}"` : encodeBytes(part)
 }
 
-function json(value, encodeSpecial = encodeBytes) {
+/** `spellings` are those of the row that the value replaces. */
+function json(value, encodeSpecial = encodeBytes, spellings) {
   try {
-    return exact.stringify(value, encodeSpecial)
+    return exact.stringify(spelling ? spelling.respell(value, [spellings]) : value, encodeSpecial)
   } catch (error) {
     if (error instanceof Error) bugs.add(error)
     throw error
   }
 }
 
-/** A message from the host, which is still text if it has a long number. */
-function parsed(message) {
+/** A message from the host, which is still text if it has an unusual number. */
+function received(message) {
   if (typeof message !== "string") return message
-  const parts = [exact.parse(message)]
+  const value = /\d{16}|\d[eE]/.test(message) ? parsed(message) : exact.parse(message)
+  if (!RESPELLED.test(message)) return value
+  spelling ??= library("spelling")
+  spelling.attach(value, parse(message, spelling.reviveSpellings))
+  return value
+}
+
+/** Parses JSON exactly, and records its long doubles. */
+function parsed(text) {
+  const parts = [exact.parse(text)]
   for (const part of parts) {
     if (isLongDouble(part)) doublesRead.add(part)
     if (typeof part !== "object" || part === null) continue
@@ -103,14 +116,15 @@ function parseCopy(text, reviver) {
 }
 
 /** Encodes a value as JSON fields. */
-function pack(value, contentType, encodeSpecial) {
+function pack(value, contentType, encodeSpecial, spellings) {
   let base64
   if (value instanceof Uint8Array) {
     base64 = value.toBase64()
     contentType ??= value.contentType
   } else if (contentType !== undefined) {
-    base64 = native.encodeText(typeof value === "string" ? unicode("a text", value) : json(value, encodeSpecial))
-  } else return `"value":${json(value, encodeSpecial)}`
+    const text = typeof value === "string" ? unicode("a text", value) : json(value, encodeSpecial, spellings)
+    base64 = native.encodeText(text)
+  } else return `"value":${json(value, encodeSpecial, spellings)}`
   return `"base64":"${base64}"${optional("contentType", contentType)}`
 }
 
@@ -186,10 +200,11 @@ function rowName(table, key) {
   return `${table} ${key instanceof Uint8Array ? key.toBase64() : native.encodeText(`${key}`)}`
 }
 
-/** The value of a row. Records its media type, which a string or changed bytes do not carry. */
+/** The value of a row. Records its media type and its spellings, which a copy may not carry. */
 function unpackRow(table, key, message) {
   if (message.contentType) mediaTypes.set(rowName(table, key), message.contentType)
   else if (mediaTypes.size > 0) mediaTypes.delete(rowName(table, key))
+  if (spelling) rowSpellings.set(rowName(table, key), message[exact.RETAINED]?.value)
   return unpack(message)
 }
 
@@ -233,7 +248,7 @@ function send(members) {
     if (run) run.stopped = true
     throw new Error("this attempt was aborted and will be retried")
   }
-  return parsed(response)
+  return received(response)
 }
 
 /** Returns a successful response, or throws its error. */
@@ -286,21 +301,23 @@ function write(op, table, key, value, options) {
   ahead.row = undefined
   checkOptions(options, "contentType", "expiresIn")
   const expiry = optional("expiresIn", options?.expiresIn?.toString())
-  const address = row(table, key), name = mediaTypes.size > 0 && rowName(table, key)
+  const address = row(table, key), name = mediaTypes.size + rowSpellings.size > 0 && rowName(table, key)
   let contentType = options?.contentType
   if (value instanceof Uint8Array) contentType ??= value.contentType ?? mediaTypes.get(name)
   else if (typeof value === "string" && contentType === undefined) contentType = mediaTypes.get(name)
-  native.add(WRITE, `{"op":"${op}",${address},${pack(value, contentType, encodeInRow)}${expiry}}`)
+  const packed = pack(value, contentType, encodeInRow, rowSpellings.get(name))
+  native.add(WRITE, `{"op":"${op}",${address},${packed}${expiry}}`)
   if (mediaTypes.has(name)) mediaTypes.set(name, contentType)
 }
 
 /** The fields of a request for a key range. A missing prefix would select other tenants' rows. */
 function range(table, options) {
-  const { prefix, from, to, limit, phantoms } = options
+  const { prefix, from, to, limit, reverse, phantoms } = options
   let members = `"table":${quoted("a table", table)}`
   if ("prefix" in options) members += `,"prefix":${quoted("a prefix", prefix)}`
   if (from != null) members += `,"from":${quoted("the start of a range", from)}`
   if (to != null) members += `,"to":${quoted("the end of a range", to)}`
+  members += optionalOfType("boolean", "reverse", reverse)
   return members + optionalCount("limit", limit) + optional("phantoms", phantoms)
 }
 
@@ -309,6 +326,16 @@ function mix(bits) {
   bits = Math.imul(bits ^ (bits >>> 16), 0x85ebca6b)
   bits = Math.imul(bits ^ (bits >>> 13), 0xc2b2ae35)
   return bits ^ (bits >>> 16)
+}
+
+/** A hash of the seed, the step and a counter, so skipped steps do not change later numbers. */
+function seededRandom(seed, step, draw) {
+  let high = mix(draw), low = mix(~step)
+  for (let at = 0; at < 32; at += 8) {
+    high = mix(high ^ parseInt(seed.slice(at, at + 8), 16)) + low | 0
+    low = mix(low ^ high)
+  }
+  return ((mix(high) >>> 11) * 2 ** 32 + (low >>> 0)) / 2 ** 53
 }
 
 class Db {
@@ -353,8 +380,8 @@ class Db {
   scan(table, from, to, limit, options) {
     check(this)
     const hasOnlyOptions = arguments.length === 2 && isPlainObject(from) && !(from instanceof exact.ExactNumber)
-    if (hasOnlyOptions) checkOptions(from, "prefix", "from", "to", "limit", "phantoms")
-    else checkOptions(options, "phantoms")
+    if (hasOnlyOptions) checkOptions(from, "prefix", "from", "to", "limit", "reverse", "phantoms")
+    else checkOptions(options, "reverse", "phantoms")
     const members = range(table, hasOnlyOptions ? from : { ...options, from, to, limit })
     return unpackRows(table, ask(`"scan":{${members}}`))
   }
@@ -381,8 +408,9 @@ class Db {
     if (!isPlainObject(options)) {
       throw new TypeError("the options of db.query must be an object such as {is: value}")
     }
-    checkOptions(options, "is", "from", "to", "limit", "reverse", "phantoms")
+    checkOptions(options, "is", "from", "to", "prefix", "limit", "reverse", "phantoms")
     let members = `"table":${quoted("a table", table)},"index":${quoted("an index", index)}`
+    if ("prefix" in options) members += `,"prefix":${quoted("a prefix", options.prefix)}`
     for (const name of ["is", "from", "to"]) {
       if (!(name in options)) continue
       const value = exact.instantOf(options[name]) ?? options[name]
@@ -433,15 +461,9 @@ class Db {
     log(...values)
   }
 
-  /** A hash of the seed, the step and a counter, so skipped steps do not change later numbers. */
   random() {
     check(this)
-    let high = mix(++this.#draws), low = mix(~this.#step)
-    for (let at = 0; at < 32; at += 8) {
-      high = mix(high ^ parseInt(this.#seed.slice(at, at + 8), 16)) + low | 0
-      low = mix(low ^ high)
-    }
-    return ((mix(high) >>> 11) * 2 ** 32 + (low >>> 0)) / 2 ** 53
+    return seededRandom(this.#seed, this.#step, ++this.#draws)
   }
 }
 
@@ -457,6 +479,7 @@ function transact(call, step, f) {
   } finally {
     openDb = undefined
     mediaTypes.clear()
+    rowSpellings.clear()
   }
 }
 
@@ -785,6 +808,9 @@ export function connect(functions) {
     }
     throw refusal(status, show(detail).toWellFormed())
   }
+  // Otherwise each replay of a workflow would continue with other numbers.
+  const { random } = Math
+  Math.random = () => run && !run.step ? seededRandom(run.call.seed, -1, ++run.draws) : random()
   // Otherwise `JSON.stringify` would throw for a row that has a long integer.
   for (const { prototype } of [BigInt, exact.ExactNumber]) {
     Object.defineProperty(prototype, "toJSON", {
@@ -847,7 +873,7 @@ export function describe(module) {
 
 /** Starts a call. Returns the fields of the last report, or undefined for a workflow. */
 export function begin(message) {
-  const call = parsed(message)
+  const call = received(message)
   const handler = handlers.get(call.handler)
   if (!handler) throw new Error(`the app has no handler ${call.handler}`)
   const { f, isWorkflow } = handler, data = unpack(call)
@@ -859,7 +885,8 @@ export function begin(message) {
     return conclude(result)
   }
   const { Scheduler } = library("scheduler")
-  run = { call, flow: new Flow(call), scheduler: new Scheduler(sendBetweenSteps), steps: 0, instances: new Map() }
+  const scheduler = new Scheduler(sendBetweenSteps)
+  run = { call, flow: new Flow(call), scheduler, steps: 0, draws: 0, instances: new Map() }
   const promise = races.begin(() => f(data, run.flow))
   run.state = races.unobserved(() => watch(() => promise))
 }
@@ -885,7 +912,7 @@ export function advance() {
     const result = step.state.value === undefined ? "{}" : `{${packResult(step.state.value)}}`
     succeeded(sendBetweenSteps(`"done":${result}`))
     run.step = undefined
-    step.resolve(unpack(result.includes("e+") ? parsed(result) : exact.parse(result)))
+    step.resolve(unpack(received(result)))
     return
   }
   if (run.conclusion === undefined) {
@@ -920,7 +947,7 @@ export function isBug(error) {
 /** Ends a call. */
 export function close() {
   if (run) races.end()
-  run = openDb = undefined
+  run = openDb = spelling = undefined
   doublesRead.clear()
   numbersWritten.clear()
   mediaTypes.clear()

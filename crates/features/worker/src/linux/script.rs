@@ -72,18 +72,22 @@ fn observe_promise<'js>(ctx: Ctx<'js>, event: PromiseHookType, promise: Value<'j
     }
 }
 
-/// Whether JSON text may have a number of 2⁵³ or more.
-fn may_have_large_number(json: &[u8]) -> bool {
-    let is_large = |text: &str| text.parse().is_ok_and(|it: f64| it.abs() >= 9_007_199_254_740_992.0);
+/// Whether JSON text may have a number of 2⁵³ or more, or one that JavaScript spells differently.
+fn may_have_unusual_number(json: &[u8]) -> bool {
+    let is_unusual = |text: &str| {
+        let has_zeros = text.contains('.') && (text.ends_with('0') || text.contains("0.000000"));
+        let is_respelled = has_zeros || text == "-0" || text.contains(['e', 'E']);
+        text.parse().is_ok_and(|it: f64| is_respelled || it.abs() >= 9_007_199_254_740_992.0)
+    };
     json.split(|it| matches!(it, b',' | b':' | b'[' | b']' | b'}' | b' ' | b'\t' | b'\r' | b'\n'))
-        .filter(|token| matches!(token, [b'-' | b'0'..=b'9', _, _, _, ..]))
-        .any(|token| str::from_utf8(token).is_ok_and(is_large))
+        .filter(|token| matches!(token, [b'-' | b'0'..=b'9', _, ..]))
+        .any(|token| str::from_utf8(token).is_ok_and(is_unusual))
 }
 
-/// Parses a message from the host. If that would round a number, or if a number may look rounded
-/// when it is written back, the prelude gets the text instead.
+/// Parses a message from the host. If a number may not survive that and being written back, the
+/// prelude gets the text instead.
 fn parse_message<'js>(ctx: &Ctx<'js>, message: Vec<u8>) -> rquickjs::Result<Value<'js>> {
-    match skein_json::has_long_number(&message) || may_have_large_number(&message) {
+    match skein_json::has_long_number(&message) || may_have_unusual_number(&message) {
         true => String::from_utf8_lossy(&message).as_ref().into_js(ctx),
         false => ctx.json_parse(message),
     }

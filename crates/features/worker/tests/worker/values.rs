@@ -29,6 +29,32 @@ fn changing_one_field_changes_no_other() {
 }
 
 #[test]
+fn a_number_that_is_passed_on_keeps_its_spelling() {
+    let stored = r#"{"a":19.90,"b":[1.0,-0.0,{"c":1e3}],"n":1.0}"#;
+    let changed = stored.replace(r#""n":1.0"#, r#""n":2"#);
+    for (target, value, expected) in [
+        ("k", "(row.n++, row)", &changed[..]),
+        ("k", "{ ...JSON.parse(JSON.stringify(row)), n: 2 }", &changed),
+        ("other", "{ ...row, n: 2 }", &changed),
+        ("other", "{ inner: row.b.slice(2), a: 19.9 }", r#"{"inner":[{"c":1e3}],"a":19.9}"#),
+        ("k", "{ a: 19.5, b: [1, 0], n: '1' }", r#"{"a":19.5,"b":[1.0,0],"n":"1"}"#),
+    ] {
+        let mut worker = Worker::start(&format!(
+            "export function f(_, db) {{
+              const row = db.get('t', 'k')
+              db.put('t', '{target}', {value}, {{ contentType: 'a/b' }})
+              return db.get('t', 'k')
+            }}"
+        ));
+        worker.call("f", json!(0));
+        worker.send(format!(r#"{{"value":{stored}}}"#).as_bytes());
+        let written = worker.receive()["write"][0]["base64"].clone();
+        let report = worker.round_trip(json!({"base64": written, "contentType": "text/plain"}));
+        assert_eq!(report, json!({"reply": expected}), "{value}");
+    }
+}
+
+#[test]
 fn every_copy_through_json_keeps_long_numbers() {
     let mut worker = Worker::start(
         "export function f(count, db) {
@@ -56,6 +82,21 @@ fn a_step_does_not_affect_how_its_workflow_parses() {
     worker.call("f", json!(0));
     assert_eq!(worker.round_trip(json!({})), json!({"done": {"value": "bigint"}}));
     assert_eq!(worker.round_trip(json!({})), json!({"reply": ["bigint", "number"]}));
+}
+
+#[test]
+fn a_replay_draws_the_same_numbers_outside_its_steps() {
+    let mut worker = crate::workflow(
+        "const first = Math.random()
+        await flow.step('a', () => void Math.random())
+        return [first, Math.random()]",
+    );
+    worker.call("f", json!(0));
+    worker.round_trip(json!({}));
+    let first = worker.round_trip(json!({}));
+    assert_ne!(first["reply"][0], first["reply"][1]);
+    worker.call("f", json!(0));
+    assert_eq!(worker.round_trip(json!({"done": true})), first);
 }
 
 #[test]

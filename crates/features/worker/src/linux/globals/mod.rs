@@ -31,6 +31,7 @@ pub fn load<'js>(ctx: Ctx<'js>, name: String, prelude: Object<'js>) -> Result<Ob
         "json" => include_str!("../../../../../../clients/js/src/json.js"),
         "races" => include_str!("../races.js"),
         "scheduler" => include_str!("../scheduler.js"),
+        "spelling" => include_str!("../spelling.js"),
         "text" => include_str!("text.js"),
         "url" => include_str!("url.js"),
         _ => return Err(Error::Unknown),

@@ -1,0 +1,47 @@
+// Keeps the source text of numbers that a double would respell, such as `19.90`, `1.0` and `-0.0`,
+// for as long as the handler leaves them unchanged. Other languages read the last two as floats.
+//
+// The "spellings" of a value are its shape with only those numbers left, each as its text. An
+// object carries them under a symbol, which a spread copies along with the fields.
+
+const { ExactNumber, RETAINED, isContainer, parse } = import.meta.prelude.library("json")
+
+/** A reviver for `JSON.parse` that returns the spellings of a text, or undefined. */
+export function reviveSpellings(_, value, context) {
+  if (typeof value === "number") return String(value) === context.source ? undefined : context.source
+  return typeof value === "object" && value !== null && Object.keys(value).length > 0 ? value : undefined
+}
+
+/** Gives a parsed value and the objects within it their spellings. */
+export function attach(value, spellings) {
+  if (typeof spellings !== "object") return
+  value[RETAINED] = spellings
+  for (const [name, inner] of Object.entries(spellings)) attach(value[name], inner)
+}
+
+/**
+ * Returns a value in which the unchanged numbers are spelled as they were read. `candidates` are
+ * the spellings of the values that were read at this place.
+ */
+export function respell(value, candidates, ancestors = new Set()) {
+  if (typeof value === "number") {
+    const text = candidates.find(it => typeof it === "string" && Object.is(parse(it), value))
+    return text === undefined ? value : new ExactNumber(text)
+  }
+  if (typeof value !== "object" || !isContainer(value) || ancestors.has(value)) return value
+  if (typeof value.toJSON === "function") return value
+  const known = [...new Set([value[RETAINED], ...candidates])].filter(it => typeof it === "object")
+  let copy
+  ancestors.add(value)
+  for (const name of Object.keys(value)) {
+    const member = value[name]
+    if (typeof member !== "object" && (typeof member !== "number" || known.length === 0)) continue
+    const inner = known.filter(it => Object.hasOwn(it, name)).map(it => it[name])
+    const respelled = respell(member, inner, ancestors)
+    if (respelled === member) continue
+    copy ??= Array.isArray(value) ? value.slice() : { ...value }
+    copy[name] = respelled
+  }
+  ancestors.delete(value)
+  return copy ?? value
+}

@@ -128,6 +128,9 @@ pub struct ErasureBody {
     pub waiting_for: Vec<String>,
     /// Descriptions of the copies that could not be removed.
     pub notes: Vec<String>,
+    /// The other cells that may still have the rows. If there are any, the erasure has ended, and
+    /// will never be `done`.
+    pub unconfirmed: Vec<String>,
 }
 
 /// The keys that were erased in one table.
@@ -142,6 +145,11 @@ pub struct ErasedRangeBody {
 }
 
 impl ErasureBody {
+    /// Whether any work remains.
+    pub fn is_running(&self) -> bool {
+        !self.done && self.unconfirmed.is_empty()
+    }
+
     /// Describes what was erased.
     pub fn subject(&self) -> String {
         let describe = |ErasedRangeBody { table, key, end }: &ErasedRangeBody| match end {

@@ -11,8 +11,8 @@ pub use erased::ErasedHistory;
 use crate::anchor::place;
 use crate::system_tables::{ERASURE_PROGRESS, ERASURES};
 use crate::{
-    Attachment, ContentType, KeyRange, Origin, RangeAction, RangeOp, RowOp, Slice, TableId, TxClock, Value,
-    WriteOp, row_hash,
+    Attachment, CellId, ContentType, KeyRange, Origin, RangeAction, RangeOp, RowOp, Slice, TableId, TxClock,
+    Value, WriteOp, row_hash,
 };
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -55,9 +55,30 @@ pub struct Erasure {
     pub origin: Option<Origin>,
     /// Whether it belongs to a purge of whole tables, which leaves their backups restorable.
     pub is_purge: bool,
+    /// The other cells that replicated any of the rows when this cell began the erasure.
+    pub holders: Vec<Holder>,
     /// The versions up to this timestamp are erased. It is the timestamp of the record's row.
     #[serde(skip)]
     pub time: TxClock,
+}
+
+/// Another cell that has copies of some rows.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Holder {
+    /// The cell's name and its replication group, for messages.
+    pub name: String,
+    /// The cell's ID.
+    pub cell: CellId,
+    /// The IDs of the group's ranges that contain the rows. A range that leaves a group never gets
+    /// the same ID again.
+    pub ranges: Vec<u64>,
+}
+
+impl Holder {
+    /// Whether this is the same cell as `earlier`, and has never stopped replicating its ranges.
+    pub fn continues(&self, earlier: &Holder) -> bool {
+        self.cell == earlier.cell && earlier.ranges.iter().all(|range| self.ranges.contains(range))
+    }
 }
 
 /// The progress of an erasure, which is a row in [`ERASURE_PROGRESS`].
@@ -67,12 +88,14 @@ pub struct ErasureStatus {
     pub user: Option<String>,
     /// Whether the data has left the disks of this cell.
     pub is_scrubbed: bool,
-    /// Whether all work is complete, including that on backups and other cells.
+    /// Whether all work has ended, including that on backups and other cells.
     pub is_done: bool,
     /// What remains to be done.
     pub waiting_for: Vec<String>,
     /// Descriptions of the copies that could not be removed.
     pub notes: Vec<String>,
+    /// The [holders](Erasure::holders) that can no longer be asked, and may still have the rows.
+    pub unconfirmed: Vec<String>,
 }
 
 fn to_value(record: &impl Serialize) -> Value {

@@ -107,6 +107,7 @@ pub async fn run(args: EraseArgs) -> Result<Exit, CliError> {
         let call = Call::new(Method::POST, format!("/admin/erasures?tables={tables}&{range}"));
         vec![parse(&request(&mut admin, &args.admin, what, call).await?, what)?]
     };
+    let awaited = Vec::from_iter(erasures.iter().map(|erasure| args.wait && erasure.is_running()));
     if args.wait {
         let mut stops = Stops::listen();
         tokio::select! {
@@ -125,24 +126,33 @@ pub async fn run(args: EraseArgs) -> Result<Exit, CliError> {
             describe(erasure)
         });
     }
+    if erasures.iter().zip(awaited).any(|(erasure, is_awaited)| is_awaited && !erasure.done) {
+        return Err(CliError::new(Exit::Failed, "the rows may remain in other cells")
+            .because("the group changed before those cells confirmed the erasure")
+            .next("run `skein erase` in each of them that still exists, or in its writer"));
+    }
     Ok(Exit::Done)
 }
 
-/// Updates the erasures until all of them are done.
+/// Updates the erasures until all of them have ended.
 async fn wait(
     admin: &mut Connection,
     args: &EraseArgs,
     erasures: &mut [ErasureBody],
 ) -> Result<(), CliError> {
-    let what = "the rows are erased for readers, but the progress on the disks is unknown";
+    let what = "cannot tell whether the erasure is complete";
     let (spinner, mut responded) = (progress::spinner(""), Instant::now());
-    while let Some(erasure) = erasures.iter_mut().find(|erasure| !erasure.done) {
+    while let Some(erasure) = erasures.iter_mut().find(|erasure| erasure.is_running()) {
         tokio::time::sleep(LOOK_EVERY).await;
         let call = Call::new(Method::GET, format!("/admin/erasures/{}", erasure.id));
         let now: ErasureBody = match request(admin, &args.admin, what, call).await {
             Ok(response) => parse(&response, what)?,
             Err(_) if responded.elapsed() < SILENCE_MAX => continue,
-            Err(error) => return Err(error.next("run `skein erase --list --wait`")),
+            Err(error) => {
+                return Err(
+                    error.next("run `skein erase --list --wait`, and erase again if it is not listed")
+                );
+            }
         };
         if now.waiting_for != erasure.waiting_for && !now.waiting_for.is_empty() {
             let text = format!("waiting for {}", now.waiting_for.join("; "));
@@ -158,6 +168,9 @@ async fn wait(
 fn describe(erasure: &ErasureBody) -> String {
     let state = match (erasure.done, &erasure.waiting_for[..]) {
         (true, _) => "the data has left the disks".to_owned(),
+        _ if !erasure.is_running() => {
+            format!("the data has left this cell, but may remain in {}", erasure.unconfirmed.join(", "))
+        }
         (false, []) => "the data is leaving the disks; see `skein erase --list`".to_owned(),
         (false, obstacles) => format!("waiting for {}", obstacles.join("; ")),
     };

@@ -2,6 +2,7 @@
 
 use super::group::{GeoGroup, GeoRange};
 use super::state::GeoState;
+use skein_model::erasure::Holder;
 use skein_model::{KeyRange, Origin, RangeOp, RowOp, TableId};
 use std::sync::Arc;
 
@@ -13,6 +14,24 @@ impl GeoState {
             self.ranges_of(table).filter(move |(_, it)| it.share.keys.intersection(&keys).is_some())
         });
         self.range_of(op.table, &op.key).into_iter().chain(of_range)
+    }
+
+    /// The other cells that replicate any of these rows.
+    pub fn holders_of(&self, rows: &[(TableId, KeyRange)]) -> Vec<Holder> {
+        let has_rows = |range: &&GeoRange| {
+            rows.iter().any(|(table, keys)| *table == range.share.table && keys.overlaps(&range.share.keys))
+        };
+        let mut holders = Vec::new();
+        for group in self.groups.values() {
+            let ranges = Vec::from_iter(group.ranges.iter().filter(has_rows).map(|range| range.id));
+            let others = group.document.cells.iter().filter(|(name, _)| **name != group.me);
+            holders.extend(others.filter(|_| !ranges.is_empty()).map(|(name, member)| Holder {
+                name: format!("{name} in group {}", group.name),
+                cell: member.cell,
+                ranges: ranges.clone(),
+            }));
+        }
+        holders
     }
 
     pub(super) fn ranges_of(&self, table: TableId) -> impl Iterator<Item = (&Arc<GeoGroup>, &GeoRange)> {

@@ -18,7 +18,7 @@ impl Cell {
     /// Creates the record for a new erasure, without writing anything.
     pub fn new_erasure(&self, ranges: Vec<(TableId, KeyRange)>) -> Erasure {
         let id = ErasureId(u128::from(self.wall().0) << 64 | u128::from(self.random_u64()));
-        Erasure { id, ranges, origin: None, is_purge: false, time: TxClock::ZERO }
+        Erasure { id, ranges, origin: None, is_purge: false, holders: Vec::new(), time: TxClock::ZERO }
     }
 
     /// Erases all versions of the rows in these ranges, at one timestamp and on behalf of this
@@ -29,7 +29,8 @@ impl Cell {
         deadline: Instant,
     ) -> BoxFuture<'_, Result<Erasure, RequestError>> {
         Box::pin(async move {
-            let erasure = self.new_erasure(ranges);
+            let erasure =
+                Erasure { holders: self.state().geo.holders_of(&ranges), ..self.new_erasure(ranges) };
             let ops = [erasure.range_ops(), erasure.record_ops_by(self.user())].concat();
             Ok(Erasure { time: self.commit_erasure(ops, deadline).await?, ..erasure })
         })
@@ -107,9 +108,7 @@ impl Cell {
         deadline: Instant,
     ) -> BoxFuture<'_, Result<Option<ErasureStatus>, RequestError>> {
         Box::pin(async move {
-            if self.erasure(id, deadline).await?.is_none() {
-                return Ok(None);
-            }
+            let Some(erasure) = self.erasure(id, deadline).await? else { return Ok(None) };
             for key in [false, true].map(|is_done| ErasureStatus::key(id, is_done)) {
                 if let Some(value) =
                     self.read_boxed(ERASURE_PROGRESS, key.clone(), None, deadline).await?.value
@@ -119,7 +118,7 @@ impl Cell {
                         .ok_or_else(malformed);
                 }
             }
-            Ok(Some(restored_status()))
+            Ok(Some(restored_status(&erasure)))
         })
     }
 
@@ -134,7 +133,7 @@ impl Cell {
             let statuses = rows.iter().filter_map(|row| ErasureStatus::decode(&row.key, row.value.as_ref()?));
             let mut statuses = BTreeMap::from_iter(statuses);
             let with_status = |erasure: Erasure| {
-                let status = statuses.remove(&erasure.id).unwrap_or_else(restored_status);
+                let status = statuses.remove(&erasure.id).unwrap_or_else(|| restored_status(&erasure));
                 (erasure, status)
             };
             Ok(erasures.into_iter().map(with_status).collect())
@@ -168,9 +167,11 @@ fn all_rows(table: TableId) -> ScanRequest {
     ScanRequest { slice: Slice::around(ERASURES_HASH), keys_only: false, ..keys }
 }
 
-/// The status of a record that has none. It comes from a backup, whose rows were not restored.
-fn restored_status() -> ErasureStatus {
-    ErasureStatus { is_scrubbed: true, is_done: true, ..ErasureStatus::default() }
+/// The status of a record that has none. It comes from a backup, whose rows were not restored. The
+/// backup does not say whether other cells had confirmed the erasure.
+fn restored_status(erasure: &Erasure) -> ErasureStatus {
+    let unconfirmed = erasure.holders.iter().map(|holder| holder.name.clone()).collect();
+    ErasureStatus { is_scrubbed: true, is_done: true, unconfirmed, ..ErasureStatus::default() }
 }
 
 fn malformed() -> RequestError {

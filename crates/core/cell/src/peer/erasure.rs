@@ -25,6 +25,13 @@ pub enum ErasureStep {
     Done,
     /// Nothing more can be done. The text describes the copies that remain.
     DoneWithNote(String),
+    /// Nothing more can be done, and the erasure has failed to reach some cells.
+    Unconfirmed {
+        /// The names of those [holders](Erasure::holders).
+        holders: Vec<String>,
+        /// Descriptions of other copies that remain.
+        notes: Vec<String>,
+    },
     /// The eraser must be called again. The text says what it is waiting for.
     Waiting(String),
 }

@@ -77,7 +77,12 @@ impl Work {
         peers: &[(HostId, ScrubProgress)],
         is_moving: bool,
     ) -> ErasureStatus {
-        let mut new = ErasureStatus { waiting_for: Vec::new(), notes: Vec::new(), ..old.clone() };
+        let mut new = ErasureStatus {
+            waiting_for: Vec::new(),
+            notes: Vec::new(),
+            unconfirmed: Vec::new(),
+            ..old.clone()
+        };
         if let Some((scrub, _)) = self.scrub.filter(|_| !old.is_scrubbed) {
             let behind = peers.iter().filter(|(_, progress)| progress.until < scrub.until);
             new.waiting_for.extend(behind.take(PEERS_LISTED_MAX).map(|(host, progress)| {
@@ -90,6 +95,10 @@ impl Work {
             match step {
                 ErasureStep::Done => {}
                 ErasureStep::DoneWithNote(note) => new.notes.push(note.clone()),
+                ErasureStep::Unconfirmed { holders, notes } => {
+                    new.unconfirmed.extend_from_slice(holders);
+                    new.notes.extend_from_slice(notes);
+                }
                 ErasureStep::Waiting(what) => new.waiting_for.push(what.clone()),
             }
         }

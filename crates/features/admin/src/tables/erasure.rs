@@ -86,7 +86,8 @@ fn body(view: &View<'_>, erasure: &Erasure, status: ErasureStatus) -> ErasureBod
         time: erasure.time.0,
         user: status.user,
         ranges: erasure.ranges.iter().map(range).collect(),
-        done: status.is_done,
+        done: status.is_done && status.unconfirmed.is_empty(),
+        unconfirmed: if status.is_done { status.unconfirmed } else { Vec::new() },
         waiting_for: status.waiting_for,
         notes: status.notes,
     }

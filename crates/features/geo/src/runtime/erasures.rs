@@ -4,8 +4,8 @@
 use super::progress::{ProgressKey, ProgressRow};
 use super::source::CHUNK_BYTES;
 use super::{Geo, GeoError};
-use crate::rules::erasures::{ErasureList, SharedErasure};
-use crate::rules::full_sync::{DivergentWriteRecord, RangeSync};
+use crate::rules::erasures::{ErasureList, SharedErasure, shared_id};
+use crate::rules::full_sync::{DivergentWriteRecord, RangeSync, has_first_copy};
 use crate::rules::messages::{LinkResponse, Question, SourceState};
 use bytes::Bytes;
 use futures_util::future::join_all;
@@ -14,8 +14,8 @@ use skein_cell::{
     Cell, EraserResult, ErasureStage, ErasureStep, ScanRequest, ScanWindow, codec, step_deadline,
 };
 use skein_cohort::RequestError;
-use skein_model::erasure::{Erasure, ErasureId, ErasureStatus, erase_row};
-use skein_model::system_tables::{CONFLICTS, DIVERGENT_WRITES, ERASURE_PROGRESS};
+use skein_model::erasure::{Erasure, ErasureId, ErasureStatus, Holder, erase_row};
+use skein_model::system_tables::{CONFLICTS, DIVERGENT_WRITES, ERASURE_PROGRESS, GEO_PROGRESS};
 use skein_model::{
     CellVersion, Conflict, Expect, KeyRange, Origin, Pick, RowOp, TableId, TxClock, Value, WriteOp, locked,
 };
@@ -81,10 +81,26 @@ impl Geo {
         }
         let mut erasures = self.erasures(step_deadline()).await?;
         erasures.retain(|erasure| erasure.time <= read.read_time);
-        let list = ErasureList::of(group, self.home(), &erasures);
+        let kept = self.kept_erasures(group).await?.value.unwrap_or_default();
+        let list = ErasureList::of(group, self.home(), &erasures, &kept);
         let own = Arc::new(OwnErasures { latest, indexed_after, digest: list.digest(), list });
         locked(&self.caches.erasures.own).insert(group.id, own.clone());
         Ok(own)
+    }
+
+    async fn kept_erasures(&self, group: &GeoGroup) -> Result<ProgressRow<Vec<SharedErasure>>, RequestError> {
+        self.progress_row(group, ProgressKey::Erasures, None).await
+    }
+
+    /// Saves the erasures that this cell offers, before a recovery moves `indexed_after` past them.
+    pub(super) async fn keep_erasures(&self, group: &GeoGroup) -> Result<(), GeoError> {
+        let mut kept = self.kept_erasures(group).await?;
+        let shared = self.own_erasures(group, None).await?.list.shared.clone();
+        if !shared.is_empty() {
+            kept.value = Some(shared);
+            self.commit(vec![kept.op()]).await?;
+        }
+        Ok(())
     }
 
     /// Must precede the use of any rows in a response with this `state`. Returns the erasures that
@@ -143,13 +159,14 @@ impl Geo {
         if !self.state().has(CellVersion::V0_10) {
             return Err(RequestError::NotFinalized { feature: "erasures".to_owned() }.into());
         }
-        let mut ranges = Vec::new();
+        let (since, mut ranges, mut spared) = (self.present_cut().await?, Vec::new(), BTreeSet::new());
         for (table, keys) in &shared.ranges {
             let range = group.position(*table, &keys.start).map(|position| &group.ranges[position]);
             let range = range.filter(|it| it.share.table == *table && it.share.keys.covers(keys));
             let range = range.ok_or_else(|| GeoError::wrong_response(cell))?;
-            if !self.has_unrelated_rows(group, range, keys, shared.origin).await? {
-                ranges.push((*table, keys.clone()));
+            match self.has_unrelated_rows(group, range, keys, shared.origin).await? {
+                true => _ = spared.insert(range.id),
+                false => ranges.push((*table, keys.clone())),
             }
         }
         let erasure =
@@ -157,7 +174,17 @@ impl Geo {
         // Only the presence of an origin matters, so a wrong clock need not spread.
         let origin = Some(Origin { time: TxClock(1), ..shared.origin });
         let ops = erasure.range_ops().into_iter().map(|op| RowOp { origin, fence: group.fence, ..op });
-        let ops = ops.chain(erasure.record_ops()).collect();
+        let mut ops = Vec::from_iter(ops.chain(erasure.record_ops()));
+        if !spared.is_empty() {
+            let mut kept = self.kept_erasures(group).await?;
+            kept.value.get_or_insert_default().push(shared.clone());
+            ops.push(kept.op());
+        }
+        // Another link may begin to copy a spared range.
+        ops.extend(spared.into_iter().map(|range| RowOp {
+            expect: vec![Expect::NotAfter(since)],
+            ..RowOp::new(GEO_PROGRESS, ProgressKey::Merge(range).of(group), WriteOp::Hold)
+        }));
         self.commit(ops).await.map(drop)
     }
 
@@ -170,19 +197,62 @@ impl Geo {
         keys: &KeyRange,
         erased: Origin,
     ) -> Result<bool, RequestError> {
+        if range.indexed_after <= Some(erased.time) || self.has_begun_to_copy(group, range).await? {
+            return Ok(false);
+        }
+        let request = ScanRequest::keys(range.share.table, keys.start.clone(), keys.end.clone());
+        Ok(!self.scan(request, step_deadline()).await?.next(1, 1).await?.is_empty())
+    }
+
+    /// Whether this cell may have had another cell's rows in a range.
+    async fn has_begun_to_copy(&self, group: &GeoGroup, range: &GeoRange) -> Result<bool, RequestError> {
         // Read the full sync first, because completing it advances the watermarks.
         let full_sync: ProgressRow<RangeSync> =
             self.progress_row(group, ProgressKey::Merge(range.id), None).await?;
-        let (progress, table) = (self.progress(group, None).await?, range.share.table);
-        let has_copied = full_sync.value.is_some()
+        let progress = self.progress(group, None).await?;
+        Ok(full_sync.value.is_some()
             || progress.marks(range.id).has_any()
-            || progress.has_uncovered_rows(range.id);
-        let is_new = Some(erased.time) < range.indexed_after && !has_copied && !range.is_restored();
-        if !is_new || self.former_ranges(group, table).await?.is_some() {
-            return Ok(false);
+            || progress.has_uncovered_rows(range.id)
+            || range.is_restored()
+            || self.former_ranges(group, range.share.table).await?.is_some())
+    }
+
+    /// Whether this cell could exchange a range's rows with one cell, and then hear of an older
+    /// erasure from a third. With one writer, rows flow only from cells that have the writer's.
+    pub(super) async fn may_yet_spare(
+        &self,
+        group: &GeoGroup,
+        range: &GeoRange,
+    ) -> Result<bool, RequestError> {
+        Ok(range.epochs.is_none()
+            && 2 < group.document.cells.len()
+            && !self.has_begun_to_copy(group, range).await?)
+    }
+
+    /// Delays this cell's first full sync of a range until it knows all completed erasures: either
+    /// the source, with this `state`, has had the group's rows, or every cell has responded.
+    pub(super) async fn check_erasures_are_known(
+        &self,
+        group: &GeoGroup,
+        position: usize,
+        (source, state): (&str, &SourceState),
+    ) -> Result<(), GeoError> {
+        let range = &group.ranges[position];
+        let is_restored = state.discarded_until.get(position).is_some_and(|it| *it != TxClock::ZERO);
+        let is_unheard = |cell: &&String| {
+            !locked(&self.caches.erasures.comparisons).contains_key(&(group.id, cell.to_string()))
+        };
+        let Some(unheard) = group.others().find(is_unheard) else { return Ok(()) };
+        if is_restored
+            || has_first_copy(state.site, &state.marks[position])
+            || !self.may_yet_spare(group, range).await?
+        {
+            return Ok(());
         }
-        let request = ScanRequest::keys(table, keys.start.clone(), keys.end.clone());
-        Ok(!self.scan(request, step_deadline()).await?.next(1, 1).await?.is_empty())
+        Err(GeoError::link(
+            source,
+            format!("the first merge of {} needs a response from {unheard}", range.share),
+        ))
     }
 
     /// Responds to [`Question::ErasureStatus`].
@@ -199,10 +269,15 @@ impl Geo {
     async fn await_other_cells(&self, erasure: &Erasure) -> EraserResult {
         self.refresh(step_deadline()).await?;
         let (mut waiting, mut notes) = (Vec::new(), Vec::new());
-        for group in self.groups().iter().filter(|_| erasure.origin.is_none()) {
-            let Some(shared) = SharedErasure::of(group, self.home(), erasure) else { continue };
+        let state = self.state();
+        let mut reached = Vec::new();
+        for group in state.geo.groups.values().filter(|_| erasure.origin.is_none()) {
+            let id = shared_id(group, erasure);
+            let own = self.own_erasures(group, None).await?;
+            let Some(shared) = own.list.shared.iter().find(|it| it.id == id) else { continue };
+            reached.extend(state.geo.holders_of(&shared.ranges));
             let deadline = Instant::now() + STATUS_WITHIN;
-            let ask = |cell| self.ask_cell(group, cell, Question::ErasureStatus(shared.id), 0, deadline);
+            let ask = |cell| self.ask_cell(group, cell, Question::ErasureStatus(id), 0, deadline);
             let replies = join_all(Vec::from_iter(group.others().map(String::as_str).map(ask))).await;
             for (cell, reply) in group.others().zip(replies) {
                 match reply.map(|it| it.answer) {
@@ -216,8 +291,11 @@ impl Geo {
                 }
             }
         }
+        let is_missed = |holder: &&Holder| !reached.iter().any(|it| it.continues(holder));
+        let holders = Vec::from_iter(erasure.holders.iter().filter(is_missed).map(|it| it.name.clone()));
         Ok(match (waiting.is_empty(), notes.is_empty()) {
             (false, _) => ErasureStep::Waiting(waiting.join(", ")),
+            _ if !holders.is_empty() => ErasureStep::Unconfirmed { holders, notes },
             (true, false) => ErasureStep::DoneWithNote(notes.join("; ")),
             (true, true) => ErasureStep::Done,
         })

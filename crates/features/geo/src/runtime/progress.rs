@@ -50,6 +50,9 @@ pub(super) enum ProgressKey {
     /// What this cell had in the table when it [left](super::rejoining) a group of this name. The
     /// row outlives the group, so its key has zero as the group's ID.
     Left(TableId),
+    /// The erasures that this cell offers although their records no longer say so, because it has
+    /// spared the rows or has since recovered from a rollback.
+    Erasures,
 }
 
 impl ProgressKey {
@@ -67,6 +70,7 @@ impl ProgressKey {
             ProgressKey::Gap(table) => [8, table.0],
             ProgressKey::Joined(table) => [9, table.0],
             ProgressKey::Left(table) => [10, table.0],
+            ProgressKey::Erasures => [11, 0],
         };
         let id = if matches!(self, ProgressKey::Left(_)) { 0 } else { group.id };
         place(GEO_PROGRESS, [id, kind, number].map(u64::to_be_bytes).concat(), group.hash())
@@ -326,9 +330,14 @@ impl Geo {
         let keys = keys.chain(tables.flat_map(|it| [ProgressKey::Gap(it), ProgressKey::Joined(it)]));
         let delete = |key: ProgressKey| RowOp::new(GEO_PROGRESS, key.of(group), WriteOp::Delete);
         self.commit(
-            keys.chain([ProgressKey::Report, ProgressKey::Counts, ProgressKey::Heartbeat])
-                .map(delete)
-                .collect(),
+            keys.chain([
+                ProgressKey::Report,
+                ProgressKey::Counts,
+                ProgressKey::Heartbeat,
+                ProgressKey::Erasures,
+            ])
+            .map(delete)
+            .collect(),
         )
         .await
         .map(drop)

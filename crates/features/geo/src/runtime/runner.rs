@@ -350,6 +350,7 @@ impl GeoRun {
         {
             self.cell.end_recovery(self, group).await?;
             let time = self.cell.present_cut().await?;
+            self.cell.keep_erasures(group).await?;
             self.cell.change_group(&self.name, GeoChange::Recovered(time), step_deadline()).await?;
             tracing::warn!(group = self.name, "this cell has fetched the writes that it lost in a rollback");
         }

@@ -237,6 +237,12 @@ impl Geo {
                         range.share
                     )));
                 }
+                if !recovers && self.may_yet_spare(&now.group, range).await? {
+                    return Err(GeoError::Refused(format!(
+                        "the remote cell has not begun its first merge of {}; see its links",
+                        range.share
+                    )));
+                }
                 let joined: ProgressRow<()> =
                     self.progress_row(&now.group, ProgressKey::Joined(range.share.table), None).await?;
                 let (rows, next) =

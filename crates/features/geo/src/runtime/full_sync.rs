@@ -106,6 +106,9 @@ impl GeoLink<'_> {
             let why = format!("waiting for the writer of {} to compare its rows with a replica", range.share);
             return Err(GeoError::link(self.source, why));
         }
+        if !has_copy && !recovers {
+            self.cell.check_erasures_are_known(group, position, (self.source, state)).await?;
+        }
         let is_anti_entropy_due = (progress.0.get(&state.site))
             .is_some_and(|it| it.of(range.id).is_anti_entropy_due(&state.marks[position]));
         // The first full sync also fetches rows that originated here, because this cell may be

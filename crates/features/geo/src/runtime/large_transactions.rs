@@ -8,7 +8,7 @@ use super::{GeoError, commit_in_parts};
 use crate::rules::intervals::IntervalLength;
 use crate::rules::messages::{Copied, Interval, Paging, Remainder, SiteChanges, SourceState};
 use bytes::Bytes;
-use skein_catalog::geo::group::GeoGroup;
+use skein_catalog::geo::group::{GeoGroup, GeoRange};
 use skein_cell::step_deadline;
 use skein_cohort::{Cohort, RequestError};
 use skein_model::key_range::after_prefix;
@@ -49,8 +49,8 @@ pub(super) struct LargeTransaction {
     next: Option<Bytes>,
     /// The lowest and the highest staged key of each range, by position.
     bounds: BTreeMap<usize, (Bytes, Bytes)>,
-    /// The rows that are written by the last transaction itself: idempotency records, and large
-    /// values, whose chunks must be kept in the same transaction.
+    /// The rows that are written by the last transaction itself: idempotency records, large values,
+    /// whose chunks must be kept in the same transaction, and the losers of a tie.
     unstaged: Vec<Copied>,
     skipped: BTreeSet<TableId>,
 }
@@ -158,6 +158,17 @@ impl GeoLink<'_> {
         Ok(())
     }
 
+    /// Whether this cell wrote the row before it joined, at the same timestamp, and its site wins
+    /// the tie. That version has no site, so a staged write would replace it.
+    async fn loses_tie(&self, range: &GeoRange, row: &Copied) -> Result<bool, RequestError> {
+        let own = Origin { site: self.run.home.at(row.origin.time), ..row.origin };
+        if range.epochs.is_some() || range.indexed_after < Some(own.time) || own <= row.origin {
+            return Ok(false);
+        }
+        let stored = self.cell.copied_row(row.table, &row.key, self.cell.present_cut().await?).await?;
+        Ok(stored.is_some_and(|it| it.origin == own))
+    }
+
     async fn stage_page(
         &self,
         group: &GeoGroup,
@@ -182,6 +193,7 @@ impl GeoLink<'_> {
             Some(_) => return Err(GeoError::wrong_response(self.source)),
         };
         let (mut ops, mut unstaged, mut checked, mut bytes) = (Vec::new(), Vec::new(), BTreeSet::new(), 0);
+        let mut tied = Vec::new();
         for row in page.intervals.into_iter().flat_map(|it| it.rows) {
             let position =
                 group.position(row.table, &row.key).filter(|it| ranges[*it] && row.origin == origin);
@@ -191,6 +203,10 @@ impl GeoLink<'_> {
             }
             if row.table.is_reserved() || row.value.as_ref().is_some_and(|it| it.large_size().is_some()) {
                 unstaged.push(row);
+                continue;
+            }
+            if self.loses_tie(&group.ranges[position], &row).await? {
+                tied.push(row);
                 continue;
             }
             self.check_indexable(&row)?;
@@ -211,6 +227,11 @@ impl GeoLink<'_> {
         // A record that has expired since is followed by its tombstone.
         unstaged.retain(|row| row.value.is_some());
         transaction.unstaged.extend(unstaged);
+        for row in tied {
+            if !transaction.unstaged.iter().any(|it| (it.table, &it.key) == (row.table, &row.key)) {
+                transaction.unstaged.push(row);
+            }
+        }
         transaction.skipped.extend(page.skipped);
         transaction.next = next;
         self.pace(group, rows, bytes, true).await;

@@ -45,13 +45,6 @@ test("the first page and the embedded files stay within their budgets", async (t
   assert.equal(page.url(), `${peer}console/`);
   await page.locator("skein-chart canvas").first().waitFor({ state: "attached" });
   const loaded = await page.evaluate(() => performance.getEntries().map((it) => it.name));
-  // Take the best of several loads, because browser start-up and other programs add noise.
-  let paint = Infinity;
-  for (let tries = 0; tries < 5 && 300 < paint; tries++) {
-    await page.reload();
-    const painted = () => performance.getEntriesByName("first-contentful-paint")[0]?.startTime;
-    paint = Math.min(paint, await until("the first paint", () => page.evaluate(painted)));
-  }
   async function kilobytes(urls) {
     const bodies = await Promise.all(urls.map(async (url) => (await ask(url, "GET", "")).arrayBuffer()));
     return Math.round(bodies.reduce((sum, body) => sum + gzipSync(body).length, 0) / 1000);
@@ -70,11 +63,27 @@ test("the first page and the embedded files stay within their budgets", async (t
   );
   const embedded = Math.round(files.reduce((sum, file) => sum + readFileSync(file).length, 0) / 1000);
   t.diagnostic(
-    `kB with gzip: first page ${first}, charts ${charts}, editor ${editor}; ${embedded} kB embedded; first paint ${paint.toFixed()} ms`,
+    `kB with gzip: first page ${first}, charts ${charts}, editor ${editor}; ${embedded} kB embedded`,
   );
-  assert.ok(
-    10 < first && first <= 60 && charts <= 25 && editor <= 140 && embedded <= 850 && paint <= 300 * SLOWER,
-  );
+  assert.ok(10 < first && first <= 60 && charts <= 25 && editor <= 140 && embedded <= 850);
+});
+
+test("the first paint needs few files, and no page, large library or response of the API", async (t) => {
+  const page = await open(browser, peer);
+  let files = 0;
+  // Any other request stays without a response.
+  await page.route("**/*", (route) => {
+    const { pathname } = new URL(route.request().url());
+    if (!/^\/console\/(?!pages\/|vendor\/(?!lit\.js|uplot\.css))/.test(pathname)) return;
+    files++;
+    return route.fallback();
+  });
+  await page.reload({ waitUntil: "commit" });
+  await page.getByRole("link", { name: "Rows", exact: true }).waitFor();
+  const isPainted = () => performance.getEntriesByName("first-contentful-paint").length === 1;
+  await until("the first paint", () => page.evaluate(isPainted));
+  t.diagnostic(`${files} files`);
+  assert.ok(5 < files && files <= 20, `${files} files`);
 });
 
 test("the hottest row comes first, and leads to its page", async () => {

@@ -2,6 +2,7 @@
 
 /** @import { Page, TableInfo, Version, Visit } from "../types.js" */
 import * as api from "../api.js";
+import { erasures } from "../erasure.js";
 import * as format from "../format.js";
 import { exportRows, FILTERED_BYTES_MAX, search } from "../search.js";
 import { rowId, staged } from "../staged.js";
@@ -86,6 +87,7 @@ export function open(visit) {
    * @type {{prefix: string, rows: number | null, before: number} | undefined} */
   let deleted;
   const writers = otherWriters(visit);
+  const erasing = erasures(visit);
   // Each write would repeat the whole search.
   if (param("where")) visit.set({ live: "" });
 
@@ -149,14 +151,18 @@ export function open(visit) {
     deleted = { prefix, ...(await store.deletePrefix(table, prefix)) };
   });
 
-  /** The button appears with a prefix, and works only if the page shows exactly that range. */
-  function deleteButton() {
-    if (!param("prefix")) return nothing;
+  const eraseAll = visit.act(async () => {
+    if (await erasing.start(param("table"), param("prefix"))) deleted = undefined;
+  });
+
+  /** The buttons work only if the page shows exactly a prefix or, for an erasure, the whole table. */
+  function removalButtons() {
     const isNarrowed = ["by", "from", "end", "where", "at"].some(param);
     const title = isNarrowed ? "Clear the other filters and the time first" : nothing;
-    return html`<button title=${title} ?disabled=${isNarrowed} @click=${deleteAll}>
-      Delete by prefix…
-    </button>`;
+    /** @param {string} label @param {unknown} act */
+    const button = (label, act) =>
+      html`<button title=${title} ?disabled=${isNarrowed} @click=${act}>${label}</button>`;
+    return [param("prefix") ? button("Delete by prefix…", deleteAll) : nothing, button("Erase…", eraseAll)];
   }
 
   /** @param {string} table */
@@ -460,7 +466,7 @@ export function open(visit) {
             </button>
             ${ui.refreshButton(visit.refresh)}
             <button title="Download all matching rows as JSON Lines" @click=${exportAll}>Export</button>
-            ${deleteButton()}
+            ${removalButtons()}
             <a class="button primary" aria-keyshortcuts="n" href=${ui.link("row", { table })}>New row</a>`,
         )}
         ${ui.sections(
@@ -478,7 +484,7 @@ export function open(visit) {
           <div class="toolbar">${filters(info)}</div>
           <div class="toolbar">${filterField()}${timeControls(info)}</div>
         </div>
-        ${writers.notices(info?.name ?? table)} ${deletion(table)}
+        ${writers.notices(info?.name ?? table)} ${deletion(table)} ${erasing.notices()}
         ${param("at") ? ui.notice("info", `Showing rows as of ${format.moment(Number(param("at")))}`, undefined, past) : nothing}
         ${
           isSearching

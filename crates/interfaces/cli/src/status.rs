@@ -26,6 +26,11 @@ pub async fn run(args: StatusArgs) -> Result<Exit, CliError> {
         output::out(json)
     } else {
         output::verdict(diagnose(&status).well, render(&status).trim_end());
+        if serde_json::from_str::<serde_json::Value>(&json).is_ok_and(|body| body["open"] == true) {
+            output::out(
+                "no users: any client that can reach the server has full access; see `skein user add`",
+            );
+        }
         partitions::render(&json).into_iter().for_each(output::out);
         crate::geo::summary(&mut admin).await.into_iter().for_each(output::out);
     }

@@ -4,7 +4,7 @@ use crate::support::locked::bearer;
 use crate::support::peers::{FIRST, Ground, Peer, SECOND};
 use crate::support::shared::problem_saying;
 use crate::support::wire::{Connection, ask, head};
-use crate::support::{said, skein, within};
+use crate::support::{Server, said, skein, within};
 use rustix::process::Signal;
 
 const FLAGS: [&str; 1] = ["--open"];
@@ -28,6 +28,24 @@ fn two_peers(ground: &Ground) -> (Peer, Peer, String) {
     let token = bearer(&user(ground, &first, &["add", "ann", "--grant", "all"]));
     within(|| (second.ask("GET", "/flock", &[("Authorization", &token)], "").status == 200).then_some(()));
     (first, second, token)
+}
+
+#[test]
+fn a_server_without_users_says_so_at_its_start_and_in_its_status() {
+    let ground = Ground::new();
+    let server = Server::start(&["--solo", "--init"], &ground.dir(FIRST));
+    assert!(server.wait_for_line("  users").contains("every account on this machine"));
+    let peer = Peer { host: FIRST, server };
+    let is_open = || {
+        let mut command = skein();
+        command.args(["status", "--url", &peer.server.admin]).env("SKEIN_DIR", ground.dir(FIRST));
+        let output = command.output().unwrap();
+        assert!(output.status.success(), "{}", said(&output));
+        said(&output).contains("no users")
+    };
+    assert!(is_open());
+    user(&ground, &peer, &["add", "ann", "--grant", "all"]);
+    assert!(!is_open());
 }
 
 #[test]

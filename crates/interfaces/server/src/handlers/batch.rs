@@ -1,5 +1,6 @@
 //! `/batch-write`: a multi-row transaction.
 
+mod claim;
 mod range;
 
 use crate::handlers::patch;
@@ -20,6 +21,7 @@ use crate::state::view::{View, check_not_reserved};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
+use claim::Claim;
 use serde::de::{Deserialize, Deserializer, IgnoredAny, MapAccess, SeqAccess, Visitor};
 use serde_json::value::RawValue;
 use skein_cell::blocking_if_large;
@@ -64,7 +66,7 @@ async fn parse_and_commit(
     body: Bytes,
 ) -> HttpResult {
     let ttl = headers.expires_in();
-    let ops = match parse_with(view, &body, ttl) {
+    let mut ops = match parse_with(view, &body, ttl) {
         (Err(_), Some(_)) if !table_names::sees_all(view) => return Err(view.forbidden_table()),
         // The table may have just been created on another peer.
         (Err(_), Some(unknown)) => {
@@ -86,7 +88,14 @@ async fn parse_and_commit(
         view.await_timestamp(time).await?;
     }
     let rows: Vec<RowName> = ops.iter().map(|op| RowName { table: op.table, key: op.key.clone() }).collect();
-    commit(view, headers, client_id, condition, (ops, Vec::new()), &rows).await
+    let claim = Claim::of(view, headers, [&body[..], ttl.unwrap_or_default().as_bytes()], &mut ops)?;
+    let hidden = claim.as_ref().map_or_else(Vec::new, |claim| claim.release());
+    let response = commit(view, headers, client_id, condition, (ops, hidden), &rows).await;
+    let is_conflict = response.as_ref().is_err_and(|it| matches!(it.kind, Kind::Stale | Kind::Collision));
+    if let Some(claim) = claim.filter(|_| is_conflict) {
+        Box::pin(claim.acquire(view)).await;
+    }
+    response
 }
 
 /// Parses the operations using this peer's schema. If they refer to a table that is missing from

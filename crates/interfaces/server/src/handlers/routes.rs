@@ -19,6 +19,10 @@ const COPIES: Parameter = Parameter::header(
     "The cells that must confirm the write, such as \
     `quorum; within=2s`.",
 );
+const CLAIM: Parameter = Parameter::header(
+    "Prefer",
+    "With `claim=ID; millis=500`, a conflict makes other writes to these rows wait for the next attempt.",
+);
 const NAMED_TRANSACTION: Parameter = Parameter::header(
     "Transaction-ID",
     "The ID of the transaction. Required unless Idempotency-Key is sent.",
@@ -165,7 +169,7 @@ fn routes() -> Vec<Route> {
             Box::pin(batch::batch_write(r.view, r.headers, r.body))
         })
         .summary("Write multiple rows atomically.")
-        .parameters(&[TRANSACTION_ID, IDEMPOTENCY_KEY, CONDITION_TXCLOCK, EXPIRES_IN, CELL, COPIES])
+        .parameters(&[TRANSACTION_ID, IDEMPOTENCY_KEY, CONDITION_TXCLOCK, EXPIRES_IN, CELL, COPIES, CLAIM])
         .body(JSON, "Batch")
         .responses(&[
             (200, "The write committed; Value-TxClock is the timestamp of all new versions."),

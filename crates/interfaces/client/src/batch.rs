@@ -27,6 +27,8 @@ pub struct Batch {
     ops: Vec<Op>,
     condition: Option<TxClock>,
     id: Option<TxId>,
+    /// The `Prefer` header that asks for a claim.
+    pub(crate) claim: Option<String>,
 }
 
 #[derive(Debug, Clone)]
@@ -357,6 +359,9 @@ impl Client {
         let mut call = Call::new(Method::POST, "/batch-write");
         if let Some(condition) = batch.condition {
             call = call.header("condition-txclock", condition);
+        }
+        if let Some(claim) = &batch.claim {
+            call = call.header("prefer", claim.clone());
         }
         call.body = batch.body()?.into();
         let mut rows = Vec::new();

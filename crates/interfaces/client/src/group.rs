@@ -10,7 +10,7 @@ use crate::config::{Config, TIME_MAX};
 use crate::copies::{Copies, millis};
 use crate::error::Error;
 use crate::rows::{Row, Table, Written};
-use crate::transaction::Transaction;
+use crate::transaction::{Enclosing, Transaction};
 use cell_context::{CellContext, Failover, IN_GROUP};
 use futures_util::FutureExt;
 use futures_util::future::join_all;
@@ -109,6 +109,7 @@ pub struct GroupClient {
     deadline: Duration,
     copies: Option<(Copies, Duration)>,
     repeats_elsewhere: bool,
+    enclosing: Enclosing,
 }
 
 impl std::fmt::Debug for GroupClient {
@@ -181,7 +182,14 @@ impl GroupClient {
             }
             if failed.len() < count {
                 failed.into_iter().for_each(|cell| cells.fail(cell, None));
-                return Ok(GroupClient { cells, deadline, copies: None, repeats_elsewhere: false });
+                let enclosing = Enclosing::Task;
+                return Ok(GroupClient {
+                    cells,
+                    deadline,
+                    copies: None,
+                    repeats_elsewhere: false,
+                    enclosing,
+                });
             }
             sleep_until(ends.min(Instant::now() + PAUSE.end)).await;
         }
@@ -342,7 +350,7 @@ impl GroupClient {
     fn check_outside(&self, what: &'static str) -> Result<(), Error> {
         let is_own =
             |client: &Client| client.context.as_ref().is_some_and(|it| Arc::ptr_eq(&it.cells, &self.cells));
-        crate::transaction::check_outside(what, is_own)
+        self.enclosing.check_outside(what, is_own)
     }
 
     async fn context(&self, cell: usize, failover: Failover, deadline: Instant) -> Result<Client, Error> {

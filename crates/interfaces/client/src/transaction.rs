@@ -22,11 +22,11 @@ mod reads;
 mod writes;
 
 pub(crate) use claims::Claims;
-pub(crate) use enclosing::{Enclosing, check_outside};
+pub(crate) use enclosing::Enclosing;
 pub use reads::RangeRead;
 
 use crate::batch::{Kind, RangeOp};
-use crate::client::{Client, Inner, jitter};
+use crate::client::{Client, jitter};
 use crate::decoded::{Readers, rewrite};
 use crate::error::Error;
 use crate::ranges::after_key;
@@ -43,8 +43,9 @@ use writes::{Writes, needs_stored, visible};
 
 /// The maximum backoff.
 const PAUSE_MAX: Duration = Duration::from_secs(1);
-/// The age at which a transaction's backoff has shrunk to its minimum.
-const PATIENCE_MAX: Duration = Duration::from_secs(5);
+/// The age at which a transaction is old, unless its timeout is short. Its backoff has then shrunk
+/// to the minimum, and it asks the server for a [claim](claims).
+const OLD_AGE_MAX: Duration = Duration::from_secs(2);
 /// No retry begins this close to the deadline, because its outcome could remain unknown.
 const RUN_TIME_MIN: Duration = Duration::from_secs(1);
 /// The first run that [claims] what the previous run has read.
@@ -83,6 +84,9 @@ pub(crate) struct Run {
     outer: Option<Arc<Run>>,
     /// Orders the client's transactions by age.
     ticket: u64,
+    started: Instant,
+    /// When the transaction becomes old. `None` in its first run.
+    old_at: Option<Instant>,
     deadline: Instant,
     max_age: Duration,
     /// Whether to read at a settled timestamp, which covers the acknowledged writes of all cohorts.
@@ -184,11 +188,6 @@ impl State {
                 }
             }
             (Kind::Delete, _) => {
-                if matches!(self.writes.of(&name), [Kind::Create(_)]) && !self.reads.contains_key(&name) {
-                    let why = "a transaction cannot create and then delete the same row unless it reads the \
-                               row first; read the row before you create it";
-                    return Err(Error::Invalid { what: "transaction", why: why.to_owned() });
-                }
                 self.decoded.remove(&name);
             }
             _ => {}
@@ -215,7 +214,9 @@ impl Client {
     ///
     /// In `body`, this client's [`get`](Client::get) and [`get_many`](Client::get_many) join the
     /// transaction. Its other reads fail unless they name a timestamp, and so does a nested
-    /// transaction; see [`Client::outside_transaction`].
+    /// transaction; see [`Client::outside_transaction`]. A task that `body` spawns must read
+    /// through a clone of the [`Transaction`]. Its reads through a client fail if `body` made that
+    /// clone, and are otherwise independent, like those of any other task.
     ///
     /// The client's deadline applies to the whole transaction, including retries.
     ///
@@ -234,6 +235,7 @@ impl Client {
         self.check_outside("transaction")?;
         let deadline = self.deadline();
         let (begun, timeout) = (Instant::now(), self.deadline);
+        let old_age = OLD_AGE_MAX.min(timeout / 4);
         let last_retry = deadline - RUN_TIME_MIN.min(timeout / 10);
         let (ticket, mut footprint) = (self.inner.next_number(), Footprint::new());
         let mut tries = options.tries.max(1);
@@ -246,6 +248,8 @@ impl Client {
                 client: self.clone(),
                 outer: enclosing::current(),
                 ticket,
+                started,
+                old_at: (1 < number).then_some(begun + old_age),
                 deadline,
                 max_age,
                 settled,
@@ -283,7 +287,7 @@ impl Client {
             }
             if number < tries {
                 let until =
-                    Instant::now() + jitter(backoff(number, started.elapsed(), begun.elapsed(), timeout));
+                    Instant::now() + jitter(backoff(number, started.elapsed(), begun.elapsed(), old_age));
                 if last_retry <= until {
                     break;
                 }
@@ -296,9 +300,9 @@ impl Client {
 
 /// The pause after a conflict, given the duration of that run and the age of the transaction. It
 /// doubles with each run, but shrinks with age, so that newer transactions do not starve this one.
-fn backoff(runs: u32, duration: Duration, age: Duration, timeout: Duration) -> Duration {
+fn backoff(runs: u32, duration: Duration, age: Duration, old_age: Duration) -> Duration {
     let doubled = duration.max(Duration::from_millis(1)).saturating_mul(1 << runs.min(16)).min(PAUSE_MAX);
-    doubled.mul_f64((1.0 - age.div_duration_f64(PATIENCE_MAX.min(timeout / 4))).max(0.01))
+    doubled.mul_f64((1.0 - age.div_duration_f64(old_age)).max(0.01))
 }
 
 /// Why a run did not commit.
@@ -339,8 +343,8 @@ impl Transaction {
         self.write(table, key.as_ref(), Kind::Create(value));
     }
 
-    /// Deletes a row when the transaction commits. To delete a row that it created, the transaction
-    /// must have read the row first; otherwise it fails with [`Error::Invalid`].
+    /// Deletes a row when the transaction commits. If the transaction has created the row, it still
+    /// fails with [`Error::Collision`] if the row had a value.
     pub fn delete(&self, table: &Table, key: impl AsRef<[u8]>) {
         self.write(table, key.as_ref(), Kind::Delete);
     }
@@ -409,7 +413,10 @@ impl Run {
         self.state().requests += 1;
         let span = self.state().span;
         let Some((from, to)) = span else {
-            let row = self.begin(&name).await?;
+            let row = match self.at_most_so_old(&name) {
+                Some(row) => row,
+                None => self.first_row(&name).await?,
+            };
             return Ok(self.note(name, row, None));
         };
         drop(first);
@@ -432,28 +439,6 @@ impl Run {
         let age = u64::try_from(self.max_age.as_micros()).unwrap_or(u64::MAX);
         let oldest = TxClock(inner.about_now().0.saturating_sub(age));
         inner.cache().get(table.name(), key).filter(|row| oldest <= row.read_time)
-    }
-
-    /// Reads the first row.
-    async fn begin(&self, name: &Name) -> Result<Row, Error> {
-        if let Some(row) = self.at_most_so_old(name) {
-            return Ok(row);
-        }
-        let (table, key) = name;
-        if self.settled {
-            let time = self.client.settle(table, None, TxClock::ZERO, self.deadline).await?;
-            return self.client.read(table, key, Some(time), self.deadline).await;
-        }
-        let inner = &self.client.inner;
-        // Do not read at a timestamp earlier than one that this client has already seen, which may
-        // have come from a cohort whose clock is further ahead.
-        let seen = inner.seen();
-        let row = self.client.read(table, key, None, self.deadline).await?;
-        let time = Inner::after_seen(row.read_time, seen);
-        if time == row.read_time {
-            return Ok(row);
-        }
-        self.client.read(table, key, Some(time), self.deadline).await
     }
 
     /// Records a row that was read, at timestamp `at` if given. If the same row is read twice

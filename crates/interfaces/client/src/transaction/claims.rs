@@ -1,15 +1,26 @@
-//! Prevents starvation among one client's transactions, by giving the oldest priority (after
-//! Rosenkrantz et al., "System Level Concurrency Control for Distributed Database Systems", 1978).
+//! Prevents starvation, by giving old transactions priority (after Rosenkrantz et al., "System
+//! Level Concurrency Control for Distributed Database Systems", 1978).
 //!
-//! A transaction that has failed repeatedly claims what it last read, and younger transactions wait
-//! before they commit writes to that. Correctness does not depend on it.
+//! A transaction that has failed repeatedly claims what it last read, and the client's younger
+//! transactions wait before they commit writes to that. Once it is old, it asks the server for a
+//! claim, which makes all clients wait. Correctness depends on neither.
 
 use crate::rows::Table;
 use skein_model::{KeyRange, locked};
 use std::collections::BTreeMap;
 use std::sync::Mutex;
+use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout_at};
+
+/// What a claim on the server allows for the backoff and the commit.
+const MARGIN: Duration = Duration::from_millis(250);
+
+/// The `Prefer` header that claims a batch's rows after a conflict, for a run like one that `took`
+/// this long. The server may need twice that time to grant it, which must fit into the time `left`.
+pub(super) fn preference(client: &str, ticket: u64, took: Duration, left: Duration) -> String {
+    format!("claim={client}-{ticket}; millis={}", (2 * took + MARGIN).min(left / 2).as_millis())
+}
 
 /// Ranges of rows.
 pub(super) type Footprint = Vec<(Table, KeyRange)>;

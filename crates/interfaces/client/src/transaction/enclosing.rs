@@ -51,9 +51,21 @@ fn not_joinable(what: &'static str) -> Error {
     Error::Invalid { what, why: why.to_owned() }
 }
 
-/// Rejects a call in the closure of a transaction of a matching client.
-pub(crate) fn check_outside(what: &'static str, matches: impl Fn(&Client) -> bool) -> Result<(), Error> {
-    find(current(), matches).map_or(Ok(()), |_| Err(not_joinable(what)))
+impl Enclosing {
+    fn cloned_in(&self) -> Option<Arc<Run>> {
+        if let Enclosing::ClonedIn(run) = self { run.upgrade() } else { None }
+    }
+
+    /// Rejects a call in the closure of a transaction of a matching client, or through a clone that
+    /// the closure has made.
+    pub(crate) fn check_outside(
+        &self,
+        what: &'static str,
+        matches: impl Fn(&Client) -> bool,
+    ) -> Result<(), Error> {
+        let run = find(current(), &matches).or_else(|| find(self.cloned_in(), &matches));
+        run.map_or(Ok(()), |_| Err(not_joinable(what)))
+    }
 }
 
 impl Client {
@@ -67,14 +79,12 @@ impl Client {
     /// nothing to do with the closure.
     pub(crate) fn transaction_to_join(&self, what: &'static str) -> Result<Option<Transaction>, Error> {
         let is_own = |client: &Client| Arc::ptr_eq(&client.inner, &self.inner);
-        let cloned_in = match &self.enclosing {
-            Enclosing::Nowhere => return Ok(None),
-            Enclosing::ClonedIn(run) => run.upgrade(),
-            Enclosing::Task => None,
-        };
+        if matches!(self.enclosing, Enclosing::Nowhere) {
+            return Ok(None);
+        }
         match find(current(), is_own) {
             Some(run) => Ok(Some(Transaction { run })),
-            None => find(cloned_in, is_own).map_or(Ok(None), |_| Err(not_joinable(what))),
+            None => find(self.enclosing.cloned_in(), is_own).map_or(Ok(None), |_| Err(not_joinable(what))),
         }
     }
 

@@ -159,6 +159,7 @@ fn versions(rows: &[(Bytes, Row)]) -> Vec<(Bytes, TxClock)> {
 
 /// A read of stored rows.
 enum Read<'a> {
+    Row(&'a Name),
     Rows(&'a [Name]),
     Count(&'a Table, &'a KeyRange),
     /// A scan or an index query, with its HTTP parameters.
@@ -329,15 +330,24 @@ impl Run {
         Ok(Fetched { is_first: first.is_some(), ..fetched })
     }
 
+    /// Reads the row that determines the snapshot.
+    pub(super) async fn first_row(&self, name: &Name) -> Result<Row, Error> {
+        Ok(self.fetch_first(&Read::Row(name)).await?.rows.remove(0).1)
+    }
+
+    /// Chooses the snapshot, and reads at it.
     async fn fetch_first(&self, read: &Read<'_>) -> Result<Fetched, Error> {
         if self.settled {
             let table = match read {
+                Read::Row(name) => &name.0,
                 Read::Rows(names) => &names[0].0,
                 Read::Count(table, _) | Read::Pages { table, .. } => table,
             };
             let time = self.client.settle(table, None, TxClock::ZERO, self.deadline).await?;
             return self.fetch_at(read, Some(time)).await;
         }
+        // Do not read at a timestamp earlier than one that this client has already seen, which may
+        // have come from a cohort whose clock is further ahead.
         let seen = self.client.inner.seen();
         let fetched = self.fetch_at(read, None).await?;
         let time = Inner::after_seen(fetched.time, seen);
@@ -348,6 +358,10 @@ impl Run {
         let (client, mut fetched) = (&self.client, Fetched::default());
         let until = at.map(|at| format!("&until={at}")).unwrap_or_default();
         match read {
+            Read::Row((table, key)) => {
+                let row = client.read(table, key, at, self.deadline).await?;
+                (fetched.time, fetched.rows) = (row.read_time, vec![(key.clone(), row)]);
+            }
             Read::Rows(names) => {
                 let rows = client.read_many(names, at, self.deadline).await?;
                 fetched.time = rows[0].read_time;

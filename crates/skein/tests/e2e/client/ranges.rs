@@ -11,6 +11,7 @@ use skein_client::{
 };
 use std::assert_matches;
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
+use std::time::Duration;
 
 /// Runs a test on a plain and on a partitioned table, in a cell with four cohorts. Each table has
 /// the rows `t/1`, `t/3` and `t/5`, whose indexed field `n` is that number.
@@ -215,5 +216,84 @@ fn a_read_that_cannot_join_the_transaction_fails() {
             Ok::<_, Error>(client.clone())
         });
         assert_eq!(ended.await.unwrap().count(table, &tenant()).await.unwrap(), 3);
+    });
+}
+
+#[test]
+fn a_row_that_is_created_and_deleted_must_have_been_missing() {
+    with_tables(async |client, table| {
+        let create_and_delete = async |key: &str| {
+            let ended = client.transaction(async |tx| {
+                tx.create(table, key, json(&1)?);
+                tx.delete(table, key);
+                tx.add(table, "t/sum", 1);
+                Ok::<_, Error>(())
+            });
+            ended.await
+        };
+        create_and_delete("t/2").await.unwrap();
+        assert_matches!(create_and_delete("t/1").await, Err(Error::Collision(_)));
+        assert_eq!(client.get(table, "t/2").await.unwrap().value, None);
+        assert_eq!(client.get(table, "t/sum").await.unwrap().json().unwrap(), Some(1));
+    });
+}
+
+#[test]
+fn a_reading_transaction_runs_again_if_one_of_its_rows_has_changed() {
+    with_tables(async |client, table| {
+        // The rival's key and value, and whether the transaction also reads a range.
+        let cases =
+            [("t/3", Some(0), false), ("t/3", None, false), ("t/2", Some(2), false), ("t/2", Some(2), true)];
+        for (key, n, with_range) in cases.into_iter().chain([("u", Some(0), true)]) {
+            client.commit(&seeded(table)).await.unwrap();
+            let runs = AtomicU32::new(0);
+            let ended = client.transaction(async |tx| {
+                tx.get(table, "t/1").await?;
+                tx.get_many(&["t/2", "t/3"].map(|key| (table.clone(), key.into()))).await?;
+                if with_range {
+                    tx.count(table, &ScanOptions::prefix("v/")).await?;
+                }
+                match (runs.fetch_add(1, Relaxed), n) {
+                    (0, Some(n)) => client.put(table, key, json(&json!({ "n": n }))?).await.map(drop),
+                    (0, None) => client.delete(table, key).await.map(drop),
+                    _ => Ok(()),
+                }
+            });
+            ended.await.unwrap();
+            assert_eq!(runs.into_inner(), if key == "u" { 1 } else { 2 }, "{key} {n:?}");
+        }
+    });
+}
+
+#[test]
+fn a_slow_transaction_commits_although_another_client_keeps_writing_its_range() {
+    with_tables(async |client, table| {
+        let rival = client.outside_transaction();
+        let (written, writes) = tokio::sync::watch::channel(0);
+        let keep_writing = async {
+            for n in 1.. {
+                let since = rival.get(table, "t/1").await?.read_time;
+                let batch = Batch::new().hold_range(table, KeyRange::of_prefix(b"t/")).unchanged_since(since);
+                match rival.commit(&batch.put(table, "t/1", json(&json!({ "n": n }))?)).await {
+                    Ok(_) | Err(Error::Stale { .. }) => written.send_replace(n),
+                    Err(error) => return Err(error),
+                };
+            }
+            Ok(())
+        };
+        let slow = client.transaction(async |tx| {
+            let (rows, mut writes) = (tx.count(table, &tenant()).await?, writes.clone());
+            // The rival's next write but one starts after this read, and conflicts unless it waits.
+            let overtaken = *writes.borrow() + 2;
+            let _ =
+                tokio::time::timeout(Duration::from_millis(500), writes.wait_for(|n| overtaken <= *n)).await;
+            tx.put(table, "t/rows", json(&rows)?);
+            Ok::<_, Error>(())
+        });
+        tokio::select! {
+            ended = keep_writing => panic!("{ended:?}"),
+            ended = slow => ended.unwrap(),
+        }
+        assert_eq!(client.get(table, "t/rows").await.unwrap().json().unwrap(), Some(3));
     });
 }

@@ -231,6 +231,13 @@ pub fn look_ahead(mut source: Box<dyn Source>, further: bool) -> io::Result<Resu
     Ok(if rows == 0 && !read.is_empty() { Err(bad) } else { Ok(Ahead { read, rest: source }) })
 }
 
+impl Ahead {
+    /// The key of the first valid row.
+    pub fn first_key(&self) -> Option<Bytes> {
+        self.read.iter().flatten().next().map(|row| row.key.clone())
+    }
+}
+
 impl Source for Ahead {
     fn next(&mut self) -> io::Result<Option<Result<Row, BadLine>>> {
         match self.read.pop_front() {

@@ -1,5 +1,5 @@
 //! Requests of commands that address one particular server, usually its admin port. A request is
-//! never retried. Row requests use `skein-client`, which finds the leader of each row.
+//! retried only on demand. Row requests use `skein-client`, which finds the leader of each row.
 
 mod discovery;
 
@@ -17,13 +17,14 @@ use std::path::Path;
 use std::str::FromStr;
 use std::time::Duration;
 use std::{fmt, io};
-use tokio::time::timeout;
+use tokio::time::{Instant, sleep, timeout};
 
 /// How long to wait for a connection, including the TLS handshake.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long to wait for a response. This exceeds a server's usual `request_timeout`, so that the
 /// server's 504 arrives before this client gives up.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
+const RETRY_PAUSE: Duration = Duration::from_millis(200);
 /// The maximum size of a buffered response. Buffered responses are schemas and problem documents,
 /// never table contents.
 const RESPONSE_BYTES_MAX: usize = 64 << 20;
@@ -276,6 +277,26 @@ impl Connection {
             }
         })?;
         Ok(HttpResponse { status, etag, read_time, body: body.to_bytes() })
+    }
+
+    /// Sends an idempotent request, and repeats it for `patience` while the server is too busy.
+    pub async fn call_patiently(
+        &mut self,
+        call: Call,
+        patience: Duration,
+    ) -> Result<HttpResponse, ClientError> {
+        let began = Instant::now();
+        loop {
+            let outcome = self.call(call.clone()).await;
+            let is_busy = match &outcome {
+                Ok(response) => matches!(response.status.as_u16(), 502..=504),
+                Err(error) => matches!(error, ClientError::TimedOut { .. }),
+            };
+            if !is_busy || patience <= began.elapsed() {
+                return outcome;
+            }
+            sleep(RETRY_PAUSE).await;
+        }
     }
 
     /// Sends a request and returns as soon as the response headers arrive. The body is streamed.

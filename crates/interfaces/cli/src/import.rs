@@ -6,12 +6,13 @@
 pub mod once;
 
 use crate::args::ImportArgs;
-use crate::client::{Call, Connection, Target};
+use crate::client::{Call, Connection, HttpResponse, Target, path_segment};
 use crate::error::{CliError, Exit};
 use crate::output;
 use crate::signals::Stops;
 use crate::tables;
-use http::Method;
+use bytes::Bytes;
+use http::{Method, StatusCode};
 use once::ImportLock;
 use skein_bulk::meter::{Meter, Summary};
 use skein_bulk::options::{FileFormat, ReadOptions};
@@ -222,7 +223,7 @@ impl Import {
             Some(id) => Some(self.create_table(id).await?),
             None => self.table.parse().ok(),
         };
-        let began = self.preflight(id).await?;
+        let began = self.preflight(id, source.first_key()).await?;
         let client = self.client().await?;
         // Other peers may not know the name of a new table yet, so use its ID.
         let table = id.map_or_else(|| Table::named(self.table.as_str()), |id| Table::id(id.0));
@@ -355,8 +356,8 @@ impl Import {
         let mut admin = Connection::new(self.admin.clone());
         let mut data = Connection::new(self.target.clone());
         let ensured = match self.has_admin_url {
-            true => tables::ensure_in_same_cell(&mut admin, &mut data, &self.table, id).await,
-            false => tables::ensure(&mut admin, &self.table, id).await,
+            true => tables::ensure_in_same_cell(&mut admin, &mut data, &self.table, id, self.retry_for).await,
+            false => tables::ensure(&mut admin, &self.table, id, self.retry_for).await,
         };
         match ensured {
             Ok(table) => {
@@ -467,15 +468,15 @@ impl Import {
 
     /// Checks that the server is reachable and the table exists. Returns a timestamp that precedes
     /// all of this import's writes.
-    async fn preflight(&self, id: Option<TableId>) -> Result<TxClock, CliError> {
+    async fn preflight(&self, id: Option<TableId>, first_key: Option<Bytes>) -> Result<TxClock, CliError> {
         let table = id.map_or_else(|| self.table.clone(), |id| id.to_string());
-        let path = format!("/table/{}?limit=1", crate::client::path_segment(&table));
-        let response =
-            Connection::new(self.target.clone()).call(Call::new(Method::GET, path)).await.map_err(|e| {
-                self.trouble(Exit::Failed)
-                    .because_of(&e)
-                    .next("check that the server is running and that --url is its address")
-            })?;
+        let path = format!("/table/{}?limit=1", path_segment(&table));
+        let mut response = self.probe(path.clone()).await?;
+        // The user may be limited to a part of the table.
+        if let Some(key) = first_key.filter(|_| response.status == StatusCode::FORBIDDEN) {
+            let key = path_segment(&key);
+            response = self.probe(format!("{path}&scan&key={key}&end={key}%00")).await?;
+        }
         if response.status.is_success() {
             return Ok(response.read_time);
         }
@@ -486,6 +487,15 @@ impl Import {
                 trouble.next("add --create-table to create the table, or use the table's ID, such as 0x1")
             }
             _ => trouble,
+        })
+    }
+
+    async fn probe(&self, path: String) -> Result<HttpResponse, CliError> {
+        let mut data = Connection::new(self.target.clone());
+        data.call_patiently(Call::new(Method::GET, path), self.retry_for).await.map_err(|e| {
+            self.trouble(Exit::Failed)
+                .because_of(&e)
+                .next("check that the server is running and that --url is its address")
         })
     }
 

@@ -50,8 +50,13 @@ pub struct Ensured {
 }
 
 /// Creates the table if it does not exist. A new table is assigned `id` if given, or else a
-/// previously unused ID.
-pub async fn ensure(admin: &mut Connection, name: &str, id: Option<TableId>) -> Result<Ensured, TableError> {
+/// previously unused ID. `patience` limits the retries while the server is busy.
+pub async fn ensure(
+    admin: &mut Connection,
+    name: &str,
+    id: Option<TableId>,
+    patience: Duration,
+) -> Result<Ensured, TableError> {
     if let Ok(named) = name.parse::<TableId>() {
         // The name is a table ID. Every ID is implicitly a valid table, so there is nothing to
         // create.
@@ -70,7 +75,7 @@ pub async fn ensure(admin: &mut Connection, name: &str, id: Option<TableId>) -> 
         Some(id) => call.body(format!("{{\"id\":\"{id}\"}}")),
         None => call,
     };
-    let response = admin.call(call).await?;
+    let response = admin.call_patiently(call, patience).await?;
     if !response.status.is_success() {
         return Err(TableError::Refused(response.explanation()));
     }
@@ -88,18 +93,20 @@ pub async fn ensure_in_same_cell(
     data: &mut Connection,
     name: &str,
     id: Option<TableId>,
+    patience: Duration,
 ) -> Result<Ensured, TableError> {
     if name.parse::<TableId>().is_ok() {
-        return ensure(admin, name, id).await;
+        return ensure(admin, name, id, patience).await;
     }
-    let (data_cell, admin_cell) = (cell_tables(data).await?.cell, cell_tables(admin).await?.cell);
+    let (data_cell, admin_cell) =
+        (cell_tables(data, patience).await?.cell, cell_tables(admin, patience).await?.cell);
     if data_cell != admin_cell {
         return Err(TableError::OtherCell(data_cell, admin_cell));
     }
-    let table = ensure(admin, name, id).await?;
+    let table = ensure(admin, name, id, patience).await?;
     // Two cells can be initialised with the same ID, so also resolve the name on the data port.
     let deadline = Instant::now() + VISIBLE_WITHIN;
-    while !cell_tables(data).await.is_ok_and(|it| it.tables.get(name) == Some(&table.id)) {
+    while !cell_tables(data, patience).await.is_ok_and(|it| it.tables.get(name) == Some(&table.id)) {
         if deadline <= Instant::now() {
             return Err(TableError::NotVisible);
         }
@@ -116,7 +123,7 @@ struct CellTables {
     tables: BTreeMap<String, TableId>,
 }
 
-async fn cell_tables(port: &mut Connection) -> Result<CellTables, TableError> {
-    let response = port.call(Call::new(Method::GET, "/flock")).await?;
+async fn cell_tables(port: &mut Connection, patience: Duration) -> Result<CellTables, TableError> {
+    let response = port.call_patiently(Call::new(Method::GET, "/flock"), patience).await?;
     serde_json::from_slice(&response.body).map_err(|_| TableError::Refused(response.explanation()))
 }

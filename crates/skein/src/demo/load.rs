@@ -49,7 +49,9 @@ impl Visitors {
     pub(super) async fn start(processes: &Processes, rate: u32) -> Result<Arc<Visitors>, String> {
         for name in ["airports", "visits"] {
             patiently(|| async {
-                tables::ensure(&mut admin(processes)?, name, None).await.map_err(|e| e.to_string())
+                tables::ensure(&mut admin(processes)?, name, None, Duration::ZERO)
+                    .await
+                    .map_err(|e| e.to_string())
             })
             .await?;
         }

@@ -3,6 +3,7 @@
 
 mod formats;
 
+use crate::support::locked::Locked;
 use crate::support::{Server, get, put, run, run_with_input, said, skein};
 use std::collections::BTreeMap;
 use std::fs;
@@ -10,6 +11,7 @@ use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::{TcpListener, TcpStream};
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
 
 fn text(path: &Path) -> &str {
@@ -330,6 +332,12 @@ fn serve_one(stream: &TcpStream, fates: &Mutex<Vec<WriteCertainty>>, log: &Mutex
             WriteCertainty::Aborted => ABORTED,
             WriteCertainty::Refused => "HTTP/1.1 403 Forbidden\r\nContent-Length: 4\r\n\r\nsick",
         }
+    } else if first.starts_with("PUT /admin/tables/busy") {
+        static IS_BUSY: AtomicBool = AtomicBool::new(true);
+        match IS_BUSY.swap(false, Relaxed) {
+            true => "HTTP/1.1 504 Gateway Timeout\r\nContent-Length: 0\r\n\r\n",
+            false => "HTTP/1.1 201 Created\r\nContent-Length: 27\r\n\r\n{\"id\":\"0x1\",\"created\":true}",
+        }
     } else {
         return (&mut &*stream).write_all(respond(&first, stream).as_bytes()).is_ok();
     };
@@ -552,4 +560,23 @@ fn an_import_outlives_a_server_that_is_killed_and_started_again() {
 
 fn count(addr: &str) -> usize {
     get(addr, "/table/0x1?pick=latest&limit=51").body.lines().filter(|line| line.contains("\"key\"")).count()
+}
+
+#[test]
+fn creating_the_table_is_retried_while_the_server_is_busy() {
+    let server = MadeUp::new(&[WriteCertainty::Written]);
+    let args = ["import", "busy", "--create-table", "--key", "id", "--url", &server.url, "-"];
+    let done = run_with_input(&args, b"{\"id\":1}\n");
+    assert!(done.status.success() && said(&done).contains("added table busy"), "{}", said(&done));
+    assert_eq!(server.take().len(), 1);
+}
+
+#[test]
+fn a_user_who_is_limited_to_a_prefix_imports_rows_with_that_prefix() {
+    let (cell, root) = (Locked::new(), tempfile::tempdir().unwrap());
+    let token = cell.user("acme", r#"read orders/"acme/"; write orders/"acme/""#);
+    let input = file(root.path(), "in.jsonl", "{\"id\":\"acme/1\"}\n");
+    let args = ["import", "orders", "--key", "id", "--url", &cell.server.url(), text(&input)];
+    let done = skein().args(args).env("SKEIN_TOKEN", token).output().unwrap();
+    assert!(done.status.success() && said(&done).contains("imported 1 row"), "{}", said(&done));
 }

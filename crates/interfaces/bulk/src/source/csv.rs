@@ -14,7 +14,7 @@ use super::{Format, NAME_ENCODING, Observations, Row, Source, clip, malformed, w
 use crate::complaints::BadLine;
 use crate::flat;
 use crate::options::{DecimalMark, ReadOptions};
-use records::{Cell, Records};
+use records::Records;
 use std::borrow::Cow;
 use std::io;
 use std::sync::Arc;
@@ -35,6 +35,9 @@ pub struct Csv {
     could_be_postgres: bool,
     /// Whether the file's extension says that it is TSV.
     is_named_tsv: bool,
+    /// Whether the user has yet to be told about an empty value, and about a quoted one, that psql
+    /// could have written.
+    reports_doubts: [bool; 2],
     /// Whether `--null` says what an empty value means.
     is_null_named: bool,
     /// Whether the user has yet to say or be told what happens to spaces around values.
@@ -75,6 +78,7 @@ impl Csv {
             is_transcoded: options.encoding.as_ref().is_some_and(|name| name != "UTF-8"),
             could_be_postgres: dialect.delimiter == b'\t' && !dialect.is_postgres && options.format.is_none(),
             is_named_tsv,
+            reports_doubts: [true; 2],
             is_null_named: options.null.is_some(),
             reports_spaces: options.spaces.is_none() && !dialect.is_postgres,
             reports_unnamed: true,
@@ -184,8 +188,9 @@ impl Csv {
         Ok(row)
     }
 
-    /// Stops at a value that PostgreSQL could have written, and would then mean something else.
-    fn check_not_postgres(&self) -> io::Result<()> {
+    /// Stops at a value that PostgreSQL could have written, and would then mean something else. If
+    /// the file is more likely from a spreadsheet, an empty or quoted value only causes a notice.
+    fn check_not_postgres(&mut self) -> io::Result<()> {
         let record = &self.records.record;
         let is_escaped = |bytes: &[u8]| {
             let mut escapes = 0;
@@ -199,31 +204,42 @@ impl Csv {
             0 < escapes
         };
         let layout = &self.layout;
-        // psql's text has no title and no quotes in its header, and `\copy` ends lines with LF.
-        let is_from_spreadsheet = layout.is_header_quoted
-            || layout.has_title
-            || (layout.is_from_windows || self.is_named_tsv) && layout.header_line != 0;
-        let doubt = |(at, cell): (usize, Cell<'_>)| {
+        // psql's text has no title, and no quotes in its header.
+        let is_not_psql = layout.is_header_quoted || layout.has_title;
+        let is_like_spreadsheet = (layout.is_from_windows || self.is_named_tsv) && layout.header_line != 0;
+        let line = record.line;
+        for (at, cell) in record.cells().enumerate() {
             let text = || clip(&String::from_utf8_lossy(cell.bytes));
-            if cell.is_quoted {
-                let is_like_rows = cell.bytes.contains(&b'\n') && cell.bytes.contains(&b'\t');
-                let is_settled = layout.is_header_quoted || is_from_spreadsheet && !is_like_rows;
-                (!is_settled).then(|| format!("the value {:?}, whose quotes could be part of it", text()))
-            } else if cell.bytes.is_empty() {
-                let is_stored = layout.names.get(at).is_some_and(|name| !name.is_empty());
-                let is_settled =
-                    is_from_spreadsheet || self.is_null_named || !is_stored || !self.types.is_text(at);
-                (!is_settled).then(|| "an empty value, which could be null or the empty string".to_owned())
+            let is_stored = || layout.names.get(at).is_some_and(|name| !name.is_empty());
+            let is_like_rows = || cell.bytes.contains(&b'\n') && cell.bytes.contains(&b'\t');
+            let (doubt, reading) = if is_escaped(cell.bytes) && !(cell.is_quoted && is_not_psql) {
+                (format!("the value {}, whose backslash could be an escape", text()), None)
+            } else if cell.is_quoted && !layout.is_header_quoted && is_like_rows() {
+                (format!("the value {:?}, whose quotes could be part of it", text()), None)
+            } else if is_not_psql || !self.reports_doubts[usize::from(cell.is_quoted)] {
+                continue;
+            } else if cell.is_quoted {
+                let doubt = format!("the value {:?}, whose quotes could be part of it", text());
+                (doubt, Some("such quotes are removed"))
+            } else if cell.bytes.is_empty() && !self.is_null_named && is_stored() && self.types.is_text(at) {
+                let doubt = "an empty value, which could be null or the empty string";
+                (doubt.to_owned(), Some("such values are stored as null"))
             } else {
-                is_escaped(cell.bytes)
-                    .then(|| format!("the value {}, whose backslash could be an escape", text()))
-            }
-        };
-        let Some(doubt) = record.cells().enumerate().find_map(doubt) else { return Ok(()) };
-        Err(wrong_option(format!(
-            "line {} has {doubt}; add --format postgres if psql wrote the file, and otherwise --format tsv",
-            record.line
-        )))
+                continue;
+            };
+            let Some(reading) = reading.filter(|_| is_like_spreadsheet) else {
+                return Err(wrong_option(format!(
+                    "line {line} has {doubt}; add --format postgres if psql wrote the file, and otherwise \
+                     --format tsv"
+                )));
+            };
+            self.reports_doubts[usize::from(cell.is_quoted)] = false;
+            self.observed.notice(format!(
+                "line {line} has {doubt}; {reading}, as in CSV; if psql wrote the file in its text format, \
+                 import it again with --format postgres"
+            ));
+        }
+        Ok(())
     }
 }
 

@@ -49,7 +49,7 @@ impl Target {
         let mut failures = Vec::new();
         for port in ports.candidates() {
             let address = with_port(&self.address, port);
-            match probe(&address, CONNECT_TIMEOUT).await {
+            match probe(&address, RESPONSE_TIMEOUT).await {
                 Ok(Some(found)) if ports.is_paired_with(found) => {
                     self.address = address;
                     return Ok(());

@@ -222,6 +222,25 @@ fn text_that_psql_could_have_written_needs_a_format() {
 }
 
 #[test]
+fn psql_text_that_looks_like_a_spreadsheet_is_never_misread_silently() {
+    for (name, end) in [("a.tsv", "\n"), ("a.txt", "\r\n")] {
+        let file = |value: &str| format!("id\ta{end}7\t{value}{end}8\t{value}{end}");
+        for (value, reading) in [("", "stored as null"), ("\"q\"", "quotes are removed")] {
+            let (rows, notices) = import(name, "--key id", file(value)).unwrap();
+            assert_eq!((rows.len(), notices.lines().count()), (2, 1), "{notices}");
+            assert!(
+                ["line 2", reading, "--format postgres"].iter().all(|it| notices.contains(it)),
+                "{notices}"
+            );
+            assert_eq!(import(name, "--key id --format tsv", file(value)).unwrap(), (rows, String::new()));
+        }
+        for value in [r"a\nb", r#""a\nb""#] {
+            assert_stops(name, "--key id", file(value), &["could be an escape", "--format postgres"]);
+        }
+    }
+}
+
+#[test]
 fn the_header_of_a_concatenated_file_is_not_a_row() {
     for header in ["\u{feff}id;a\r\n", "\u{feff}\"id\";\"a\"\r\n"] {
         let rows = read("-", "--key id", format!("{header}1;x\r\n{header}2;y\r\n"));

@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use skein_model::access::{AccessState, GrantTimes};
 use skein_model::limits::SKEW_MAX_MICROS;
 use skein_model::schedule::Keep;
-use skein_model::{HostId, TxClock, Value};
+use skein_model::{HostId, TxClock};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -46,28 +46,6 @@ impl Restored {
     pub fn undoes(&self, time: TxClock) -> bool {
         self.at < time && time < self.start
     }
-}
-
-/// A row of [`CATALOG_HISTORY`](skein_model::system_tables::CATALOG_HISTORY). The catalog has no
-/// timestamps, so the row's timestamp orders the change among the writes to other rows.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum CatalogChange {
-    /// The schema was replaced.
-    Schema {
-        /// The schema version.
-        version: u64,
-        /// The schema's text.
-        text: String,
-    },
-    /// A key was written or deleted.
-    Key {
-        /// The index of the change in the catalog's log.
-        index: u64,
-        /// The key.
-        key: String,
-        /// The new value.
-        value: Option<Value>,
-    },
 }
 
 /// A target that is expected to receive scheduled backups until an operator deregisters it.

@@ -9,6 +9,7 @@ mod apps;
 pub mod audit;
 mod backups;
 mod geo;
+pub mod history;
 pub mod keys;
 mod recent;
 mod reshard;
@@ -18,6 +19,7 @@ use crate::command::{
     AccessChange, Bootstrap, Command, Outcome, RecoveryRecord, Refusal, Request, Step, StepFrom, Subject,
 };
 use crate::content::audit::AuditTrail;
+use crate::content::history::CatalogChange;
 use crate::content::keys::Keys;
 use crate::content::recent::Recent;
 use crate::state::additions::Additions;
@@ -27,7 +29,9 @@ use crate::state::upgrade::VersionRecord;
 use crate::state::{CatalogState, CohortFacts, decide, kept_by};
 use serde::{Deserialize, Serialize};
 use skein_model::access::{AccessRefusal, with_user};
-use skein_model::{Atlas, CellVersion, Cohort, HostId, PeerKey, RaftGroupId, Schema, StoreId, TxClock};
+use skein_model::{
+    Atlas, CellVersion, Cohort, HostId, PeerKey, RaftGroupId, Schema, StoreId, TxClock, Value,
+};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
@@ -60,7 +64,7 @@ impl Content {
             return decided.ok_or(Refusal::Withdrawn);
         }
         self.recent.check_reaches(request.after)?;
-        let before = self.state.clone();
+        let (before, old_value) = (self.state.clone(), self.value_changed_by(&request.command));
         let (version, changed) = match self.execute(index, &request.command) {
             Ok(done) => done,
             Err(refusal) => {
@@ -75,9 +79,34 @@ impl Content {
         if let (true, Some(by)) = (changed, &request.by) {
             self.audit.add(by, &request.command, &before);
         }
+        if changed && before.has(CellVersion::V0_10) {
+            self.add_to_history(request, &before, old_value);
+        }
         let outcome = Outcome { version, changed, index };
         self.recent.remember(request.id, index, Some(outcome));
         Ok(outcome)
+    }
+
+    /// The current value of the key that a command is about, if any.
+    fn value_changed_by(&self, command: &Command) -> Option<Value> {
+        let (Command::PutKey { key, .. } | Command::DeleteKey { key, .. }) = command else { return None };
+        self.keys.get(key).map(|entry| entry.value.clone())
+    }
+
+    /// Records a change to the schema or to a key. Only a restore writes keys without a requester,
+    /// and those precede all timestamps of the cell.
+    fn add_to_history(&mut self, request: &Request, before: &CatalogState, old_value: Option<Value>) {
+        let (now, change) = match (&request.command, &request.by) {
+            (Command::PutSchema { now, .. }, _) => {
+                (*now, CatalogChange::Schema { before: before.schema.text().to_owned() })
+            }
+            (Command::PutKey { key, .. } | Command::DeleteKey { key, .. }, Some(by)) => {
+                let after = self.value_changed_by(&request.command);
+                (by.time, CatalogChange::Key { key: key.clone(), before: old_value, after })
+            }
+            _ => return,
+        };
+        self.keys.history.add(now, change);
     }
 
     /// The cell version that applying the command would activate, if any.

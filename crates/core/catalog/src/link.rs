@@ -6,6 +6,7 @@
 
 use crate::command::{Outcome, Refusal, Request, Requester};
 use crate::content::audit::AuditRecord;
+use crate::content::history::CatalogHistory;
 use crate::content::keys::KeyEntry;
 use crate::state::upgrade::PeerVersion;
 use crate::state::{BootstrapId, CatalogState};
@@ -13,7 +14,7 @@ use crate::supervisor::Report;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use serde::{Deserialize, Serialize};
-use skein_model::{CellVersion, Cohort, HostId, StoreId, binary};
+use skein_model::{CellVersion, Cohort, HostId, StoreId, TxClock, binary};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -144,6 +145,8 @@ pub(crate) enum CatalogCall {
     Audit,
     /// Asks which cell versions the host supports and requires.
     Version,
+    /// Requests the changes after a timestamp. Needs cell version 0.10.
+    History(TxClock),
 }
 
 /// The reply to a [`CatalogCall`].
@@ -184,6 +187,8 @@ pub(crate) enum CatalogReply {
     Audit(Vec<AuditRecord>),
     /// The reply to [`CatalogCall::Version`].
     Version(PeerVersion),
+    /// The reply to [`CatalogCall::History`].
+    History(CatalogHistory),
 }
 
 /// The bytes are not a valid message.

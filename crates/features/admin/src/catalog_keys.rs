@@ -1,13 +1,11 @@
 //! `/catalog`: user-defined keys in the catalog. Reads are linearizable by default, or local on
 //! request. Writes can be conditional, and clients can watch a key.
 
-use crate::catalog_history::record;
 use bytes::BytesMut;
 use http::header::{CACHE_CONTROL, HeaderValue, LINK};
 use http::{Response, StatusCode};
-use skein_catalog::backups::CatalogChange;
 use skein_catalog::command::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
-use skein_catalog::{Freshness, KeyEntry, KeyExpect, Outcome};
+use skein_catalog::{Freshness, KeyEntry, KeyExpect, Outcome, Requester};
 use skein_model::access::{Action, TableRef};
 use skein_model::number::parse_u64;
 use skein_model::{KeyRange, TxClock, Value};
@@ -235,7 +233,7 @@ pub(crate) async fn put(
     let limit = BodyLimit { what: "A catalog value", bytes_max: VALUE_BYTES_MAX };
     let body = read_body(view.config(), body, limit, headers.expects_continue).await?;
     let value = checked_value(content_type, body)?;
-    let outcome = put_key(view, &key, value, expect).await?;
+    let outcome = change_key(view, &key, Some(value), expect).await?;
     let mut response = empty(StatusCode::OK);
     put_version_tag(&mut response, outcome.version);
     Ok(response)
@@ -244,7 +242,7 @@ pub(crate) async fn put(
 /// Deletes a key. Succeeds even if the key had no value.
 pub(crate) async fn delete(view: &View<'_>, segment: &str, headers: &RequestHeaders<'_>) -> HttpResult {
     let key = key_in_path(segment)?;
-    delete_key(view, &key, expect(headers)?).await?;
+    change_key(view, &key, None, expect(headers)?).await?;
     Ok(empty(StatusCode::OK))
 }
 
@@ -322,22 +320,17 @@ async fn watch_key(view: &View<'_>, key: &str, version: u64, wait: Duration) -> 
     Ok(entry)
 }
 
-async fn put_key(view: &View<'_>, key: &str, value: Value, expect: KeyExpect) -> HttpResult<Outcome> {
+/// Writes a key, or deletes it.
+async fn change_key(
+    view: &View<'_>,
+    key: &str,
+    value: Option<Value>,
+    expect: KeyExpect,
+) -> HttpResult<Outcome> {
     view.check(&Action::Write(TableRef::Catalog, key.as_bytes()))?;
     let cell = view.cell()?;
-    let outcome = cell.catalog().put_key(key, value.clone(), expect, view.deadline()).await?;
-    record(&cell, CatalogChange::Key { index: outcome.index, key: key.to_owned(), value: Some(value) }).await;
-    Ok(outcome)
-}
-
-async fn delete_key(view: &View<'_>, key: &str, expect: KeyExpect) -> HttpResult<Outcome> {
-    view.check(&Action::Write(TableRef::Catalog, key.as_bytes()))?;
-    let cell = view.cell()?;
-    let outcome = cell.catalog().delete_key(key, expect, view.deadline()).await?;
-    if outcome.changed {
-        record(&cell, CatalogChange::Key { index: outcome.index, key: key.to_owned(), value: None }).await;
-    }
-    Ok(outcome)
+    let by = Requester { user: view.user().name().to_owned(), time: cell.now() };
+    Ok(cell.catalog().change_key(Some(by), (key, value), expect, view.deadline()).await?)
 }
 
 /// Lists up to `max` keys with the given prefix in ascending order, starting after the key `after`.

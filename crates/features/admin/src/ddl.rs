@@ -163,7 +163,7 @@ impl Tables {
         version: u64,
         deadline: Instant,
     ) -> Result<bool, PutSchemaError> {
-        match crate::catalog_history::put_schema(self, schema.text(), Some(version), deadline).await {
+        match self.admin().put_schema(schema.text(), Some(version), deadline).await {
             Ok(_) => Ok(true),
             Err(PutSchemaError::Catalog(CatalogError::Refused(Refusal::Stale { .. }))) => Ok(false),
             Err(error) => Err(error),

@@ -9,7 +9,6 @@ mod access;
 mod atlas;
 mod audit;
 mod balancer;
-mod catalog_history;
 mod catalog_keys;
 mod clock;
 mod console;

@@ -63,12 +63,7 @@ pub(crate) async fn put(
             true => Some(check_names(view, &schema, deadline).await?),
             false => if_version,
         };
-        match changing_schema(
-            view,
-            crate::catalog_history::put_schema(&view.cell()?, &text, if_version, deadline),
-        )
-        .await?
-        {
+        match changing_schema(view, view.cell()?.admin().put_schema(&text, if_version, deadline)).await? {
             Ok(version) => {
                 let mut response = empty(StatusCode::OK);
                 put_version_tag(&mut response, version);

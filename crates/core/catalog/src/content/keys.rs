@@ -2,9 +2,10 @@
 //! type and a version.
 
 use crate::command::{KEY_BYTES_MAX, KEYS_BYTES_MAX, KEYS_MAX, KeyExpect, Refusal, Subject, VALUE_BYTES_MAX};
+use crate::content::history::CatalogHistory;
 use serde::{Deserialize, Serialize};
 use skein_model::limits::CONTENT_TYPE_BYTES_MAX;
-use skein_model::{ContentType, Value};
+use skein_model::{ContentType, Value, binary};
 use std::collections::BTreeMap;
 use std::ops::Bound;
 
@@ -25,17 +26,24 @@ pub struct Keys {
     entries: BTreeMap<String, KeyEntry>,
     /// The total size of all keys, values and media types.
     bytes: usize,
+    /// It is encoded as the value of the empty key, which users cannot have.
+    pub(crate) history: CatalogHistory,
 }
 
 impl From<BTreeMap<String, KeyEntry>> for Keys {
-    fn from(entries: BTreeMap<String, KeyEntry>) -> Keys {
+    fn from(mut entries: BTreeMap<String, KeyEntry>) -> Keys {
+        let history = entries.remove("").and_then(|entry| binary::decode(&entry.value.bytes).ok());
         let bytes = entries.iter().map(|(key, entry)| weight(key, &entry.value)).sum();
-        Keys { entries, bytes }
+        Keys { entries, bytes, history: history.unwrap_or_default() }
     }
 }
 
 impl From<Keys> for BTreeMap<String, KeyEntry> {
-    fn from(keys: Keys) -> BTreeMap<String, KeyEntry> {
+    fn from(mut keys: Keys) -> BTreeMap<String, KeyEntry> {
+        if keys.history != CatalogHistory::default() {
+            keys.entries
+                .insert(String::new(), KeyEntry { version: 0, value: binary::to_value(&keys.history) });
+        }
         keys.entries
     }
 }
@@ -149,7 +157,7 @@ pub fn check_value(value: &Value) -> Result<(), Refusal> {
     }
 }
 
-fn weight(key: &str, value: &Value) -> usize {
+pub(super) fn weight(key: &str, value: &Value) -> usize {
     let content_type = match &value.content_type {
         ContentType::Json => 0,
         ContentType::Other(name) | ContentType::Large(name) => name.len(),

@@ -195,6 +195,12 @@ impl Inner {
                 }
                 Err(reply) => reply,
             },
+            CatalogCall::History(since) => match self.barrier(deadline).await {
+                Ok(()) => {
+                    CatalogReply::History(self.machine.look(|content| content.keys.history.since(since)))
+                }
+                Err(reply) => reply,
+            },
             CatalogCall::Audit => match self.barrier(deadline).await {
                 Ok(()) => CatalogReply::Audit(
                     self.machine.look(|content| content.audit.records().cloned().collect()),

@@ -2,14 +2,15 @@
 //! linearizable reads from the leader, and watches.
 
 use crate::Catalog;
-use crate::command::{Command, KeyExpect, Outcome, Refusal};
+use crate::command::{Command, KeyExpect, Outcome, Refusal, Requester};
 use crate::content::audit::AuditRecord;
+use crate::content::history::CatalogHistory;
 use crate::content::keys::{KeyEntry, check_key, check_value};
 use crate::errors::CatalogError;
 use crate::handle::Inner;
 use crate::link::{CatalogCall, CatalogReply, LIST_BYTES_MAX, LIST_MAX, WATCH_MAX};
 use futures_util::future::BoxFuture;
-use skein_model::{HostId, Value};
+use skein_model::{HostId, TxClock, Value};
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 
@@ -120,7 +121,42 @@ impl Catalog {
         })
     }
 
-    /// Writes a key. The outcome contains the key's new version.
+    /// Returns the changes to the schema and to the keys after a timestamp. Needs cell version
+    /// 0.10.
+    pub fn history(
+        &self,
+        since: TxClock,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<CatalogHistory, CatalogError>> {
+        Box::pin(async move {
+            match self.inner.read_keys(CatalogCall::History(since), Freshness::Linearizable, deadline).await?
+            {
+                CatalogReply::History(history) => Ok(history),
+                _ => Err(odd_answer()),
+            }
+        })
+    }
+
+    /// Writes or removes a key. With a requester, the change appears in [`Catalog::history`].
+    pub fn change_key<'a>(
+        &'a self,
+        by: Option<Requester>,
+        (key, value): (&'a str, Option<Value>),
+        expect: KeyExpect,
+        deadline: Instant,
+    ) -> BoxFuture<'a, Result<Outcome, CatalogError>> {
+        Box::pin(async move {
+            check_key(key)?;
+            value.iter().try_for_each(check_value)?;
+            let command = match value {
+                Some(value) => Command::PutKey { key: key.to_owned(), value, expect },
+                None => Command::DeleteKey { key: key.to_owned(), expect },
+            };
+            self.change_for(by, command, deadline).await
+        })
+    }
+
+    /// Writes a key without a requester. The outcome contains the key's new version.
     pub fn put_key<'a>(
         &'a self,
         key: &'a str,
@@ -128,24 +164,17 @@ impl Catalog {
         expect: KeyExpect,
         deadline: Instant,
     ) -> BoxFuture<'a, Result<Outcome, CatalogError>> {
-        Box::pin(async move {
-            check_key(key)?;
-            check_value(&value)?;
-            self.change(Command::PutKey { key: key.to_owned(), value, expect }, deadline).await
-        })
+        self.change_key(None, (key, Some(value)), expect, deadline)
     }
 
-    /// Removes a key. The outcome indicates whether the key existed.
+    /// Removes a key without a requester. The outcome indicates whether the key existed.
     pub fn delete_key<'a>(
         &'a self,
         key: &'a str,
         expect: KeyExpect,
         deadline: Instant,
     ) -> BoxFuture<'a, Result<Outcome, CatalogError>> {
-        Box::pin(async move {
-            check_key(key)?;
-            self.change(Command::DeleteKey { key: key.to_owned(), expect }, deadline).await
-        })
+        self.change_key(None, (key, None), expect, deadline)
     }
 }
 

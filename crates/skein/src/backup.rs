@@ -20,7 +20,7 @@ use skein_cli::units::{CopyRate, Span, date_and_time};
 use skein_model::schedule::Keep;
 use skein_model::system_tables::{
     APP_CHANGED_VALUES, APP_CODE, APP_EVENTS, APP_RUN_EXPIRY, APP_RUNS, CATALOG_HISTORY, CATALOG_KEYS,
-    DEAD_LETTERS, IDEMPOTENCY_RECORDS, OUTCOMES,
+    DEAD_LETTERS, IDEMPOTENCY_RECORDS, OUTCOMES, STAGED_WRITES,
 };
 use skein_model::{Schema, TableId, TxClock, locked};
 use std::os::unix::fs::MetadataExt;
@@ -54,8 +54,10 @@ pub async fn run(args: BackupArgs) -> Result<Exit, CliError> {
         BackupVerb::Verify { repository, read, restore } => {
             return verify(repository, *read || *restore, *restore, args.json).await;
         }
-        BackupVerb::Prune { repository, keep, now, damaged } => {
-            prune(repository, *keep, *now, *damaged).await.map_err(cannot("prune the backups"))?
+        BackupVerb::Prune { repository, keep, now, damaged, erased } => {
+            prune(repository, (!erased).then_some(*keep), *now, *damaged)
+                .await
+                .map_err(cannot("prune the backups"))?
         }
         BackupVerb::Status => return status(&args).await,
         BackupVerb::Forget { target } => forget(&args, target).await?,
@@ -182,6 +184,10 @@ impl Source for Remote {
     }
 }
 
+fn random() -> u64 {
+    getrandom::u64().expect("the system's random number generator is available")
+}
+
 async fn create(
     args: &BackupArgs,
     target: &TargetArgs,
@@ -199,8 +205,9 @@ async fn create(
         true => key(target).map(|_| Target::in_memory()),
         false => open(target, true),
     };
+    let key_file =
+        target.key_file.as_ref().and_then(|file| Some(file.canonicalize().ok()?.to_str()?.to_owned()));
     let (target, rows) = (opened.map_err(cannot("back up"))?, progress::row_counter());
-    let random = || getrandom::u64().expect("the system's random number generator is available");
     let job = Job {
         source: &source,
         target: &target,
@@ -211,7 +218,7 @@ async fn create(
     if dry_run {
         return plan(job, full).await.map_err(cannot("back up"));
     }
-    let written = job.run_unless_emptied(full).await.map_err(cannot("back up"))?;
+    let written = job.run_unless_emptied(full, key_file).await.map_err(cannot("back up"))?;
     let text = format!(
         "backed up to {} in {:.1} s\n{}",
         target.address(),
@@ -250,6 +257,7 @@ fn versions(backup: &Manifest) -> u64 {
 
 pub fn name_of(schema: &Schema, table: TableId) -> String {
     match table {
+        STAGED_WRITES => "/staged-writes".to_owned(),
         CATALOG_KEYS => "/catalog".to_owned(),
         CATALOG_HISTORY => "/catalog-history".to_owned(),
         APP_EVENTS => "/events".to_owned(),
@@ -421,15 +429,19 @@ fn now() -> u64 {
     SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_micros() as u64
 }
 
+/// Without `keep`, prunes the backups that contain erased rows.
 async fn prune(
     args: &RepositoryArgs,
-    keep: Keep,
+    keep: Option<Keep>,
     at_once: bool,
     damaged: bool,
 ) -> Result<Report, BackupError> {
     let repository = find(args).await?;
     let damaged = if damaged { repository.delete_damaged().await? } else { 0 };
-    let mut pruned = repository.prune(keep, TxClock(now()), at_once).await?;
+    let mut pruned = match keep {
+        Some(keep) => repository.prune(keep, TxClock(now()), at_once).await?,
+        None => repository.prune_erased(TxClock(now())).await?,
+    };
     pruned.deleted += damaged;
     let mut text =
         format!("deleted {} ({})", output::count(pruned.deleted, "file"), size(pruned.freed_bytes));

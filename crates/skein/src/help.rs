@@ -43,7 +43,7 @@ const FLAG_HEADINGS: &[(&str, &str, &str, &str)] = &[
     ("import", "CSV", "", "type decimal delimiter header-line columns null spaces"),
     ("import", "Throughput and retries", "", "batch parallel retry-for resume resume-late"),
     ("restore", "Backup source", "", "key-file from-cell"),
-    ("restore", "Restoring a cell", "", "cohorts history without outdated-users join"),
+    ("restore", "Restoring a cell", "", "cohorts history without outdated-users outdated-catalog join"),
     ("restore", "Restoring a table", "table as replace dry-run yes", "key end skip-triggers"),
 ];
 

@@ -41,6 +41,7 @@ pub fn run(args: &RestoreArgs) -> Result<Exit, CliError> {
                     history: args.history,
                     ignore_clock: args.ignore_clock,
                     outdated_users: args.outdated_users,
+                    outdated_catalog: args.outdated_catalog,
                     without: &args.without,
                     ids,
                 },
@@ -165,6 +166,7 @@ struct Choices<'a> {
     history: bool,
     ignore_clock: bool,
     outdated_users: bool,
+    outdated_catalog: bool,
     ids: Option<(HostId, CellId)>,
 }
 
@@ -216,12 +218,14 @@ fn into_directory(repository: &RepositoryArgs, choices: Choices<'_>, dir: &Path)
     for (is_exact, what) in
         [(snapshot.has_exact_schema(), "the schema"), (keys.is_exact, "a key under /catalog")]
     {
-        if !is_exact {
-            output::err(format_args!(
-                "warning: {what} changed at an unrecorded time between {} and {}; the earlier state is restored",
-                moment(snapshot.preceding_backup()),
-                moment(snapshot.cut().time)
-            ));
+        let [before, after] = [snapshot.preceding_backup(), snapshot.cut().time].map(moment);
+        let cause = format!("the backups do not say when {what} changed between {before} and {after}");
+        if !is_exact && !choices.outdated_catalog {
+            return Err(CliError::new(Exit::Config, "cannot restore the catalog as it was at that time")
+                .because(cause)
+                .next("pass one of those two timestamps to --at, or add --outdated-catalog to get the earlier state"));
+        } else if !is_exact {
+            output::err(format_args!("warning: {cause}; the earlier state is restored"));
         }
     }
     let (identity, rows) = fill(runtime, &snapshot, choices, dir)?;

@@ -1,5 +1,6 @@
 //! Helpers for postcard, the binary format of peer messages and of the catalog.
 
+use crate::{ContentType, Value};
 use postcard::{DecodeError, DeserializerError, UnexpectedEnd};
 use serde::{Deserialize, Serialize};
 
@@ -8,6 +9,12 @@ use serde::{Deserialize, Serialize};
 pub fn encode_tagged(tag: u8, value: &impl Serialize) -> Vec<u8> {
     let mut bytes = vec![tag];
     postcard::to_extend(value, &mut bytes).map(|()| bytes).unwrap_or_default()
+}
+
+/// Encodes the value of a row in a system table.
+pub fn to_value(record: &impl Serialize) -> Value {
+    // Writing to memory cannot fail.
+    Value { content_type: ContentType::binary(), bytes: postcard::to_vec(record).unwrap_or_default().into() }
 }
 
 /// Decodes a value that occupies all of `bytes`.

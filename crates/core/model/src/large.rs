@@ -3,7 +3,7 @@
 
 use crate::partition::PARTITIONED_IDS;
 use crate::system_tables::{FIRST_CHUNKS, FIRST_PARTITIONED_CHUNKS};
-use crate::{ContentType, TableId, Value};
+use crate::{ContentType, TableId, TxClock, Value};
 use bytes::{Buf, BufMut, Bytes};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -39,6 +39,11 @@ impl TableId {
 /// Identifies an upload: a sequence of chunks that were written together. The high bits are a
 /// timestamp.
 pub type UploadId = u128;
+
+/// When an upload began, given the timestamp of a version of its record.
+pub fn upload_began(id: UploadId, recorded: TxClock) -> TxClock {
+    recorded.min(TxClock((id >> 64) as u64))
+}
 
 /// A contiguous byte range within an upload.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -73,6 +73,7 @@ system_tables! {
     /// replication group.
     IDEMPOTENCY_RECORDS = 22,
     /// [Range operations](crate::RangeOp) in transactions and log entries. It has no stored rows.
+    /// A scan returns the pending operations that change rows.
     RANGES = 23,
     /// The [writes](crate::ranges::StagedWrite) that wait for a range operation to apply them.
     STAGED_WRITES = 24,
@@ -80,7 +81,7 @@ system_tables! {
     ERASURES = 25,
     /// The [progress](crate::erasure::ErasureStatus) of each erasure.
     ERASURE_PROGRESS = 26,
-    /// The latest change to the schema and to each catalog key, for point-in-time recovery.
+    /// The recent changes to the schema and to the catalog keys. They are rows only in backups.
     CATALOG_HISTORY = 28,
     /// The first ID of a [partitioned](crate::partition) table. These tables belong to users.
     FIRST_PARTITIONED = 0x2000_0000,

@@ -52,11 +52,7 @@ pub struct TableConfig {
 impl TableConfig {
     /// Encodes the value for a [`TableEvent::Configured`] marker.
     pub fn value(&self) -> Value {
-        // Writing to memory cannot fail.
-        Value {
-            content_type: ContentType::binary(),
-            bytes: postcard::to_vec(self).unwrap_or_default().into(),
-        }
+        crate::binary::to_value(self)
     }
 }
 

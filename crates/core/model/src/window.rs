@@ -21,6 +21,10 @@ pub enum Pick {
     /// Like [`Pick::Between`], and also the newest version at or before `since` if its TTL was
     /// extended after `since`. Only backups use this.
     Incremental,
+    /// Like [`Pick::Incremental`], but omits what the pending range deletions and staged writes
+    /// have yet to store, and does not wait for them. It has the rows of every operation that had
+    /// finished when the scan began. Only backups use this. Requires cell version 0.10.
+    Stored,
 }
 
 impl Pick {
@@ -32,6 +36,7 @@ impl Pick {
             Pick::Through => "through",
             Pick::Copied => "copied",
             Pick::Incremental => "incremental",
+            Pick::Stored => "stored",
         }
     }
 }
@@ -67,7 +72,7 @@ impl Window {
     /// newer than `since` are still stored. A scan from timestamp zero has no such requirement: it
     /// returns whatever remains.
     pub fn needs_all(&self) -> bool {
-        matches!(self.pick, Pick::Between | Pick::Through | Pick::Incremental) && self.since != TxClock::ZERO
+        !matches!(self.pick, Pick::Latest | Pick::Copied) && self.since != TxClock::ZERO
     }
 }
 

@@ -4,6 +4,7 @@
 pub(crate) mod rewind;
 
 use crate::cell_source::CellSource;
+use crate::erasures::manual_targets;
 use crate::scheduler::{BackUp, FinalArchive};
 use crate::source;
 use crate::source::Source;
@@ -12,6 +13,7 @@ use crate::watchdog::{Reports, WatchBackups};
 use serde::de::DeserializeOwned;
 use skein_catalog::backups::BackupChange;
 use skein_cell::Cell;
+use skein_model::WriteOp;
 use skein_model::access::Action::{Backup, Observe, Schema};
 use skein_model::limits::BATCH_BYTES_MAX;
 use skein_server::handlers::table_names::newest_id;
@@ -59,7 +61,7 @@ fn routes() -> Vec<Route> {
         Route::new(ADMIN, &[Delete], &["/admin/backups"], Needs::OneOf(&[Backup]), |r| {
             Box::pin(forget(r.view, r.query))
         })
-        .summary("Stop monitoring a backup target. Its files are not deleted.")
+        .summary("Forget a backup target. Its files are not deleted.")
         .parameters(&[TARGET])
         .refreshes_catalog(),
         Route::new(ADMIN, READ, &["/admin/backup-schedule"], SEE, |r| {
@@ -121,14 +123,18 @@ async fn status(view: &View<'_>) -> HttpResult {
 async fn forget(view: &View<'_>, query: Option<&str>) -> HttpResult {
     let address = text("target", parameter(query, "target").unwrap_or_default())?;
     let address = address.trim_end_matches('/').to_owned();
-    if view.catalog().backups.expected.iter().all(|it| it.address != address) {
+    let cell = CellSource::new(view.cell()?);
+    let mut manual = manual_targets::list(&cell).await?;
+    manual.retain(|target| target.address == address);
+    if manual.is_empty() && view.catalog().backups.expected.iter().all(|it| it.address != address) {
         let detail = "The cell has no backup target at this address; run `skein backup status` to list the \
             targets. Nothing changed.";
         return Err(Problem::new(Kind::NotFound, detail));
     }
-    CellSource::new(view.cell()?)
-        .change_backups(BackupChange::Forget(address.clone()), view.deadline())
-        .await?;
+    cell.change_backups(BackupChange::Forget(address.clone()), view.deadline()).await?;
+    for target in manual {
+        cell.note(target.key(), WriteOp::Delete, None).await?;
+    }
     json_response(&serde_json::json!({ "forgotten": address }))
 }
 

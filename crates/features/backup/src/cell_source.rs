@@ -1,6 +1,7 @@
 //! The backup source implementation for a cell. See the crate's `README.md` for the design.
 
 use crate::block;
+use crate::erasures::manual_targets;
 use crate::history::HistoryFilter;
 use crate::source::{Cut, Horizon, Page, Request, Response, Settings, Source, SourceError};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
@@ -12,11 +13,17 @@ use skein_cell::{Cell, ScanRequest, ScanWindow, TxOutcome, codec, step_deadline}
 use skein_cohort::RequestError;
 use skein_model::access::{AccessState, GrantTimes};
 use skein_model::apps::APP_TABLES;
+use skein_model::ranges::PendingRange;
 use skein_model::system_tables::IDEMPOTENCY_RECORDS;
-use skein_model::system_tables::{BACKUPS, CATALOG_KEYS, OUTCOMES, REPLICATED_TOMBSTONES};
-use skein_model::{Expect, Marker, Pick, RowOp, TableId, TxClock, Window, WriteOp};
+use skein_model::system_tables::{
+    BACKUPS, CATALOG_HISTORY, CATALOG_KEYS, OUTCOMES, RANGES, REPLICATED_TOMBSTONES,
+};
+use skein_model::{
+    Attachment, CellVersion, Expect, Marker, Pick, RangeAction, RangeOp, RowOp, Slice, TableId, TxClock,
+    Window, WriteOp,
+};
 use skein_storage::rows::ScanRow;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -99,6 +106,9 @@ impl CellSource {
         Ok(match request {
             Request::Cut => Response::Cut(self.cut().await?),
             Request::Rows { table: CATALOG_KEYS, .. } => Response::Rows(self.page_of_keys().await?),
+            Request::Rows { table: CATALOG_HISTORY, window, .. } => {
+                Response::Rows(self.page_of_catalog_history(window).await?)
+            }
             Request::Rows { table: OUTCOMES, window, from, urgent } => {
                 Response::Rows(self.page_of_outcomes(window, from.0, urgent).await?)
             }
@@ -121,6 +131,16 @@ impl CellSource {
             }
             Request::Restores => Response::Restores(self.state().restores().cloned().collect()),
             Request::AwaitEvents(until) => Response::EventsUntil(self.await_events(until).await?),
+            Request::PendingRanges(until) => {
+                Response::PendingRanges(self.pending_ranges(until).await?, self.events_until().await?)
+            }
+            Request::RecoveredAt => {
+                Response::RecoveredAt(self.catalog().read_linearizable(step_deadline()).await?.recovered_at)
+            }
+            Request::ManualTargets => Response::ManualTargets(manual_targets::list(self).await?),
+            Request::PutManualTarget(target) => Response::Yes(
+                self.note(target.key(), WriteOp::Update(codec::to_value(&target)), None).await? == Some(true),
+            ),
             Request::Remembers(number) => Response::Yes(
                 self.read_boxed(BACKUPS, key(number), None, step_deadline()).await?.value.is_some(),
             ),
@@ -135,8 +155,11 @@ impl CellSource {
         op: WriteOp,
         condition: Option<TxClock>,
     ) -> Result<Option<bool>, RequestError> {
-        let op =
-            RowOp { expect: Vec::from_iter(condition.map(Expect::NotAfter)), ..RowOp::new(BACKUPS, key, op) };
+        // A target that a full disk hid from the cell would miss later erasures.
+        let attached =
+            Vec::from_iter(key.starts_with(manual_targets::KEY_PREFIX).then_some(Attachment::Upkeep));
+        let expect = Vec::from_iter(condition.map(Expect::NotAfter));
+        let op = RowOp { expect, attached, ..RowOp::new(BACKUPS, key, op) };
         match self.write_ops(vec![op], step_deadline()).await {
             Err(RequestError::Full { .. }) => Ok(None),
             outcome => Ok(Some(matches!(outcome?, TxOutcome::Committed(_)))),
@@ -148,11 +171,33 @@ impl CellSource {
         Ok(self.scan(ScanRequest::keys(BACKUPS, Bytes::new(), None), step_deadline()).await?.until())
     }
 
-    async fn await_events(&self, until: TxClock) -> Result<Option<TxClock>, RequestError> {
+    fn tables_with_triggers(&self) -> BTreeSet<TableId> {
         let state = self.state();
         let firing = state.apps.triggers.iter().filter(|it| it.is_on && state.schema.is_backed_up(it.table));
-        let tables = BTreeSet::from_iter(firing.map(|trigger| trigger.table));
-        for &table in &tables {
+        firing.map(|trigger| trigger.table).collect()
+    }
+
+    /// A timestamp after all trigger events so far, or `None` if there are no triggers.
+    async fn events_until(&self) -> Result<Option<TxClock>, RequestError> {
+        Ok(if self.tables_with_triggers().is_empty() { None } else { Some(self.present().await?) })
+    }
+
+    /// Lists each operation once, although each cohort has its own copy.
+    async fn pending_ranges(&self, until: TxClock) -> Result<Vec<PendingRange>, RequestError> {
+        let request =
+            scan_of(RANGES, Window { pick: Pick::Between, since: TxClock::ZERO, until }, Bytes::new());
+        let mut ranges = BTreeMap::new();
+        for ScanRow { key, time, info, .. } in self.scan(request, step_deadline()).await?.collect().await? {
+            if let Some(op) = RangeOp::of(RANGES, &key).filter(|op| op.action != RangeAction::Erase) {
+                let op = RangeOp { slice: Slice::ALL, ..op };
+                ranges.insert((time, op.key()), PendingRange { op, time, info });
+            }
+        }
+        Ok(ranges.into_values().collect())
+    }
+
+    async fn await_events(&self, until: TxClock) -> Result<Option<TxClock>, RequestError> {
+        for table in self.tables_with_triggers() {
             // This pick waits for the range operations on a table with triggers.
             let changes =
                 scan_of(table, Window { pick: Pick::Incremental, since: until.prev(), until }, Bytes::new());
@@ -161,7 +206,7 @@ impl CellSource {
                 Err(error) => return Err(error),
             }
         }
-        Ok(if tables.is_empty() { None } else { Some(self.present().await?) })
+        self.events_until().await
     }
 
     async fn cut(&self) -> Result<Cut, RequestError> {
@@ -291,6 +336,32 @@ impl CellSource {
         if !urgent {
             self.throttle(bytes, 0).await;
         }
+    }
+
+    /// The catalog's changes after the start of the window, in log order. A tombstone before them
+    /// says that changes up to its timestamp may be missing.
+    async fn page_of_catalog_history(&self, window: Window) -> Result<Page, RequestError> {
+        let state = self.catalog().read_linearizable(step_deadline()).await?;
+        let (mut known_after, mut changes) = (window.until, VecDeque::new());
+        if state.has(CellVersion::V0_10) {
+            let history = self.catalog().history(window.since, step_deadline()).await?;
+            let upgraded = state.additions.active_since.unwrap_or(window.until);
+            let upgraded = if state.additions.is_native { TxClock::ZERO } else { upgraded };
+            (known_after, changes) = (history.forgotten_until.max(upgraded), history.changes);
+        }
+        let row = |key: &[u8], time, value| ScanRow {
+            key: Bytes::copy_from_slice(key),
+            time,
+            value,
+            info: Default::default(),
+        };
+        let mut rows = Vec::from_iter((window.since < known_after).then(|| row(&[], known_after, None)));
+        for (position, (time, change)) in (0u32..).zip(changes) {
+            rows.push(row(&position.to_be_bytes(), time, Some(codec::to_value(&change))));
+        }
+        let mut page = Page::default();
+        add_to(&mut page, rows).await?;
+        Ok(page)
     }
 
     async fn page_of_keys(&self) -> Result<Page, RequestError> {

@@ -90,14 +90,25 @@ impl Job<'_> {
     }
 
     /// Like [`Job::run`], but fails with [`BackupError::Emptied`] if the target is empty even
-    /// though an earlier call wrote to the same address. Setting `full` overrides this check.
-    pub async fn run_unless_emptied(&self, full: bool) -> Result<Vec<Manifest>, BackupError> {
+    /// though an earlier call wrote to the same address. Setting `full` overrides this check. The cell
+    /// remembers the target and its `key_file` as a [`ManualTarget`](crate::ManualTarget).
+    pub async fn run_unless_emptied(
+        &self,
+        full: bool,
+        key_file: Option<String>,
+    ) -> Result<Vec<Manifest>, BackupError> {
         let address = xxhash_rust::xxh3::xxh3_64(self.target.address().as_bytes());
         let is_known = self.ask(Request::Remembers(address)).await? == Response::Yes(true);
+        let cut = self.cut().await?;
         if is_known && !full {
-            self.check_not_empty(&self.cut().await?.cell).await?;
+            self.check_not_empty(&cut.cell).await?;
         }
+        let registered = self.register_target(&cut, key_file).await?;
         let written = self.run(full).await?;
+        if let Some(registered) = registered {
+            // Rows may have been erased while they were being copied.
+            self.record_all_erasures(registered).await?;
+        }
         if !is_known {
             self.ask(Request::Remember(address, true)).await?;
         }
@@ -132,7 +143,7 @@ impl Job<'_> {
             Some(parent) => repository.sound_chain(&timeline, parent).await,
             None => Ok(Vec::new()),
         };
-        let chain = unless_damaged(chain)?;
+        let chain = self.unless_recovered(unless_damaged(chain)?).await?;
         self.check_newest_is_ours(&repository, &timeline).await?;
         if let Some(parent) = chain.first() {
             self.check_is_ours(&repository, parent.id).await?;
@@ -231,13 +242,32 @@ impl Job<'_> {
         let timeline = repository.timeline().await?;
         self.check_newest_is_ours(&repository, &timeline).await?;
         let Some(newest) = timeline.newest() else { return Ok(None) };
-        Ok(unless_damaged(repository.sound_chain(&timeline, newest).await)?.into_iter().next())
+        let chain = unless_damaged(repository.sound_chain(&timeline, newest).await)?;
+        Ok(self.unless_recovered(chain).await?.into_iter().next())
+    }
+
+    /// See [`Manifest::recovered_at`].
+    async fn recovered_at(&self, cut: &Cut) -> Result<u64, BackupError> {
+        if !cut.has_format_4() {
+            return Ok(0);
+        }
+        match self.ask(Request::RecoveredAt).await? {
+            Response::RecoveredAt(version) => Ok(version),
+            _ => Err(odd_answer()),
+        }
+    }
+
+    /// Treats a chain from before a forced recovery as absent, so that a full backup follows.
+    async fn unless_recovered(&self, chain: Vec<Manifest>) -> Result<Vec<Manifest>, BackupError> {
+        let Some(newest) = chain.first() else { return Ok(chain) };
+        let is_current = newest.recovered_at == self.recovered_at(&newest.cut).await?;
+        Ok(if is_current { chain } else { Vec::new() })
     }
 
     /// Fails if a copy of this cell wrote the newest backup. If that is an archive part, also
     /// checks the backups that overlap it, because both cells may have written at the same moment.
     /// Older parts cannot be checked, because the cell forgets them.
-    async fn check_newest_is_ours(
+    pub(crate) async fn check_newest_is_ours(
         &self,
         repository: &Repository,
         timeline: &Timeline,
@@ -323,6 +353,7 @@ impl Job<'_> {
         let manifest = self.copy(part, std::slice::from_ref(parent), keys).await?;
         let is_news = !manifest.runs.is_empty()
             || has_erasures
+            || !manifest.pending_ranges.is_empty()
             || cut.settings != parent.cut.settings
             || manifest.id.coverage != Coverage::Exact
             || manifest.tables.iter().any(|table| table.whole);
@@ -366,7 +397,7 @@ impl Job<'_> {
         Ok(manifest)
     }
 
-    async fn ask(&self, request: Request) -> Result<Response, BackupError> {
+    pub(crate) async fn ask(&self, request: Request) -> Result<Response, BackupError> {
         patiently(self.patience, || async { Ok(self.source.request(request.clone()).await?) }).await
     }
 }

@@ -5,9 +5,10 @@
 
 pub(crate) mod erasers;
 mod filter;
+pub(crate) mod manual_targets;
 
+pub(crate) use filter::Erased;
 pub use filter::EventDecoder;
-pub(crate) use filter::{Erased, ErasedRanges};
 
 use crate::create::CHAIN_MAX;
 use crate::source::Cut;
@@ -121,6 +122,15 @@ impl Repository {
     }
 }
 
+/// Ignores a lasting error in another cell's folder, because the credentials and the key may cover
+/// only one cell.
+fn unless_foreign<T>(read: Result<T, BackupError>) -> Result<Option<T>, BackupError> {
+    match read {
+        Err(error @ BackupError::Target { passing: true, .. }) => Err(error),
+        read => Ok(read.ok()),
+    }
+}
+
 impl Snapshot {
     /// The erasures that concern the snapshot's backups: those of its cell, and those of the cells
     /// that have replaced it.
@@ -129,11 +139,12 @@ impl Snapshot {
         // Even a later backup may have copies of the rows, which the cell erases in the background.
         let mut ranges = self.repository.erasures(TxClock::ZERO).await?;
         let ended = timeline.all().last().map_or(self.at, |id| id.until);
-        // The credentials and the key may cover only one cell.
-        for other in self.repository.all_in_target().await.unwrap_or_default() {
+        for other in unless_foreign(self.repository.all_in_target().await)?.unwrap_or_default() {
             let files = if other.cell() == own { Ok(Vec::new()) } else { other.erasure_files(ended).await };
-            for (_, file) in files.unwrap_or_default() {
-                let Ok(file) = other.document::<ErasureFile>(&file).await else { continue };
+            for (_, file) in unless_foreign(files)?.unwrap_or_default() {
+                let Some(file) = unless_foreign(other.document::<ErasureFile>(&file).await)? else {
+                    continue;
+                };
                 // If this cell outlived the restore, the other one is a copy with its own life.
                 let Some(restore) = file.restores.iter().find(|it| it.from == own && ended <= it.start)
                 else {
@@ -153,6 +164,15 @@ impl Snapshot {
 
 #[cfg(test)]
 skein_testkit::golden_layout!(golden_backup_erasures, skein_model::CellVersion::V0_10, ErasureFile);
+
+#[cfg(test)]
+skein_testkit::golden_layout!(
+    golden_erasure_rows,
+    skein_model::CellVersion::V0_10,
+    Erasure,
+    skein_model::erasure::ErasureStatus,
+    skein_model::erasure::ErasedHistory
+);
 
 #[cfg(test)]
 mod tests {

@@ -4,9 +4,9 @@
 //!
 //! Start with the I/O-free modules: [`block`], `frame`, `manifest`, `history` and `timeline`. Next,
 //! read [`source`] and `target`, which a backup job reads from and writes to, followed by the jobs
-//! themselves: `create` with `catalog_keys`, `snapshot` with `reader`, `catalog_history` and
-//! `erasures`, `verify` and `prune`. The remaining modules run on a cell: `cell_source`,
-//! `watchdog`, `scheduler`, `restore` and `api`.
+//! themselves: `create` with `catalog_keys`, `snapshot` with `reader`, `pending_ranges`,
+//! `catalog_history` and `erasures`, `verify` and `prune`. The remaining modules run on a cell:
+//! `cell_source`, `watchdog`, `scheduler`, `restore` and `api`.
 #![forbid(unsafe_code)]
 
 mod api;
@@ -20,6 +20,7 @@ mod error;
 mod frame;
 mod history;
 mod manifest;
+mod pending_ranges;
 mod prune;
 mod reader;
 mod restore;
@@ -35,6 +36,7 @@ pub use api::install;
 pub use catalog_history::RestoredKeys;
 pub use cell_source::CellSource;
 pub use create::{Job, Plan, Progress};
+pub use erasures::manual_targets::ManualTarget;
 pub use erasures::{ErasedRange, EventDecoder, pruned_by};
 pub use error::BackupError;
 pub use frame::Key;

@@ -10,6 +10,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use skein_api::format::moment;
 use skein_catalog::backups::Restored;
+use skein_model::ranges::PendingRange;
 use skein_model::{CellVersion, TableId, TxClock};
 use std::collections::BTreeMap;
 use std::fmt;
@@ -134,6 +135,13 @@ pub struct Manifest {
     /// The restores that have led to the cell, oldest first.
     #[serde(default)]
     pub(crate) restores: Vec<Restored>,
+    /// The range operations whose rows and events an archive part may lack, oldest first.
+    #[serde(default)]
+    pub pending_ranges: Vec<PendingRange>,
+    /// Identifies the cell's last forced recovery before the chain's full backup, or is zero. After
+    /// another one, the chain may have writes that the cell has lost, so it must not grow.
+    #[serde(default)]
+    pub(crate) recovered_at: u64,
 }
 
 /// The superseded versions and deletions of one table.

@@ -7,7 +7,7 @@
 
 use crate::manifest::Attempts;
 use crate::target::AT_ONCE;
-use crate::{BackupError, Repository};
+use crate::{BackupError, BackupId, Kind, Repository, Timeline};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use serde::Serialize;
 use skein_model::TxClock;
@@ -48,6 +48,37 @@ impl Repository {
     ///
     /// Nothing is deleted while any file in the newest backup's chain is missing.
     pub async fn prune(&self, keep: Keep, now: TxClock, at_once: bool) -> Result<Pruned, BackupError> {
+        self.prune_except(|timeline| Ok(timeline.kept(keep)), now, at_once).await
+    }
+
+    /// Deletes at once all backups before the newest full one, if any of them may contain erased
+    /// rows. Fails unless that backup follows all erasures.
+    pub async fn prune_erased(&self, now: TxClock) -> Result<Pruned, BackupError> {
+        let erasures = self.erasures(TxClock::ZERO).await?;
+        let erased = erasures.iter().rfind(|range| !range.is_purge).map_or(TxClock::ZERO, |range| range.time);
+        let kept = |timeline: &Timeline| {
+            let all = timeline.all();
+            let full = all.iter().rfind(|id| id.kind == Kind::Full && timeline.is_complete(id));
+            let since = full.map_or(TxClock::MAX, |full| full.until);
+            let kept = timeline.with_chains(all.iter().copied().filter(|id| since <= id.since));
+            match kept.first() {
+                _ if all.iter().all(|id| erased < id.since) => Ok(all.clone()),
+                Some(first) if erased < first.since => Ok(kept),
+                _ => Err(BackupError::NoSuchMoment(
+                    "no full backup follows the last erasure; first run `skein backup create TARGET --full`"
+                        .to_owned(),
+                )),
+            }
+        };
+        self.prune_except(kept, now, true).await
+    }
+
+    async fn prune_except(
+        &self,
+        kept: impl FnOnce(&Timeline) -> Result<BTreeSet<BackupId>, BackupError>,
+        now: TxClock,
+        at_once: bool,
+    ) -> Result<Pruned, BackupError> {
         // List the runs first, so that a backup that finishes concurrently does not appear
         // abandoned.
         let runs = self.list("runs").await?;
@@ -69,7 +100,7 @@ impl Repository {
             }
         }
 
-        let kept = timeline.kept(keep);
+        let kept = kept(&timeline)?;
         let stays = |id: &_| kept.contains(id) || !(at_once || due.contains(&self.manifest_file(*id)));
         let staying = timeline.with_chains(timeline.all().iter().copied().filter(stays));
         let mut waiting: Vec<String> = staying.difference(&kept).map(|id| self.manifest_file(*id)).collect();
@@ -130,7 +161,7 @@ impl Repository {
 mod tests {
     use super::*;
     use crate::source::Cut;
-    use crate::{BackupId, Coverage, Depth, Kind, Manifest, Target};
+    use crate::{Coverage, Depth, Manifest, Target};
 
     fn day(number: u64) -> TxClock {
         TxClock(number * GRACE_MICROS)
@@ -165,6 +196,8 @@ mod tests {
                 gaps: Default::default(),
                 late_events: vec![],
                 restores: vec![],
+                pending_ranges: vec![],
+                recovered_at: 0,
             })
             .await
             .unwrap();

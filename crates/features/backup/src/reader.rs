@@ -4,11 +4,12 @@ use crate::block::{self, Digest};
 use crate::erasures::Erased;
 use crate::frame::Framing;
 use crate::manifest::{Attempts, Segment};
+use crate::pending_ranges::{PendingRows, with_late_events};
 use crate::target::patiently;
 use crate::{BackupError, BackupId, Manifest, Repository, TableBackup};
 use bytes::Bytes;
 use skein_model::apps::RowChange;
-use skein_model::system_tables::{APP_CHANGED_VALUES, APP_EVENTS};
+use skein_model::system_tables::{APP_CHANGED_VALUES, APP_EVENTS, CATALOG_KEYS};
 use skein_model::{KeyRange, TableId, TxClock};
 use skein_storage::rows::ScanRow;
 use std::cmp::Reverse;
@@ -33,17 +34,54 @@ pub struct TableReader {
     erased: Option<(TableId, Arc<Erased>)>,
     /// Whether a version that was written after a timestamp is part of the state at that timestamp.
     is_late: fn(&ScanRow, TxClock) -> bool,
+    pending: Option<Box<PendingRows>>,
 }
 
 impl TableReader {
     pub(crate) fn new(layers: Vec<TableBackupReader>, at: TxClock, range: KeyRange) -> TableReader {
         let layers = layers.into_iter().map(|reader| (reader, VecDeque::new())).collect();
-        TableReader { layers, at, range, last: None, erased: None, is_late: |_, _| false }
+        TableReader { layers, at, range, last: None, erased: None, is_late: |_, _| false, pending: None }
+    }
+
+    /// Reads a table from a chain of backups, newest first, and omits its erased versions.
+    /// `with_history` adds the versions that precede the full backup.
+    pub(crate) fn of_chain(
+        (repository, chain): (&Repository, &[Manifest]),
+        (table, range): (TableId, KeyRange),
+        (at, with_history): (TxClock, bool),
+        erased: &Arc<Erased>,
+    ) -> TableReader {
+        let mut layers = Vec::new();
+        let mut add = |backup: &Manifest, saved: &TableBackup| {
+            layers.push(TableBackupReader::new(repository, backup, saved, &range.start));
+        };
+        for backup in with_late_events(chain) {
+            backup.late_events.iter().filter(|saved| saved.id == table).for_each(|saved| add(backup, saved));
+        }
+        for backup in chain {
+            // A copy of the history may lack versions that were visible before it starts.
+            if let Some(history) = backup.history_of(table).filter(|it| with_history && it.since <= at) {
+                add(backup, &history.saved);
+            }
+            // A copy of the catalog's keys describes only the timestamp of its backup, and an
+            // archive part has none if they are unchanged.
+            if table == CATALOG_KEYS && (backup.table(table).is_none() || at < backup.id.until) {
+                continue;
+            }
+            let Some(saved) = backup.table(table) else { break };
+            add(backup, saved);
+            if saved.whole {
+                break;
+            }
+        }
+        let pending = PendingRows::of((repository, chain), (table, &range), at, erased).map(Box::new);
+        let reader = TableReader::new(layers, at, range).with_late_events(table);
+        TableReader { erased: Some((table, erased.clone())), pending, ..reader }
     }
 
     /// Includes the trigger events that earlier range operations have written late, and the copied
     /// values that those may need. An app deletes the copies that no event refers to.
-    pub(crate) fn with_late_events(self, table: TableId) -> TableReader {
+    fn with_late_events(self, table: TableId) -> TableReader {
         let is_late: fn(&ScanRow, TxClock) -> bool = match table {
             APP_EVENTS => |row, at| {
                 row.value
@@ -55,11 +93,6 @@ impl TableReader {
             _ => return self,
         };
         TableReader { is_late, ..self }
-    }
-
-    /// Omits the erased versions of the table.
-    pub(crate) fn without(self, table: TableId, erased: &Arc<Erased>) -> TableReader {
-        TableReader { erased: Some((table, erased.clone())), ..self }
     }
 
     /// Returns the next batch of live rows, or `None` at the end.
@@ -79,6 +112,16 @@ impl TableReader {
     /// The next versions up to the snapshot's timestamp, including deletions, newest first within
     /// each row. Each is paired with the timestamp of its successor, if any. `None` at the end.
     pub async fn next_versions(&mut self) -> Result<Option<Vec<(ScanRow, Option<TxClock>)>>, BackupError> {
+        let Some(mut pending) = self.pending.take() else { return self.next_stored().await };
+        let versions = Box::pin(pending.next(self)).await;
+        self.pending = Some(pending);
+        versions
+    }
+
+    /// Like [`TableReader::next_versions`], but without the rows of pending range operations.
+    pub(crate) async fn next_stored(
+        &mut self,
+    ) -> Result<Option<Vec<(ScanRow, Option<TxClock>)>>, BackupError> {
         fn place(version: &ScanRow) -> (&Bytes, Reverse<TxClock>) {
             (&version.key, Reverse(version.time))
         }

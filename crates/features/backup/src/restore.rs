@@ -18,7 +18,7 @@ use skein_cohort::clock::CEILING_LEAD_MICROS;
 use skein_model::access::AccessState;
 use skein_model::apps::{AppChange, AppState, STATE_KEY};
 use skein_model::system_tables::{APP_CODE, BACKUPS, OUTCOMES, REPLICATED_TOMBSTONES};
-use skein_model::{Cohort, KeyRange, RaftGroupId, TableId, TxClock, TxId, row_hash};
+use skein_model::{Cohort, KeyRange, RaftGroupId, RowOp, TableId, TxClock, TxId, row_hash};
 use skein_storage::blocking;
 use skein_storage::drives::{Drives, RealDrives};
 use skein_storage::rows::{Horizons, Refill, Rows, RowsError, ScanRow};
@@ -75,7 +75,7 @@ struct Checkpoint {
 impl Checkpoint {
     fn task(options: &CellOptions, snapshot: &Snapshot, shape: RestoreOptions) -> String {
         let history = shape.history.then(|| snapshot.chain_since());
-        let erased = snapshot.erased.ranges.last();
+        let erased = snapshot.erased.last();
         let content = (snapshot.tables(), &snapshot.settings.users, snapshot.retained_history().ok(), erased);
         let content = xxhash_rust::xxh3::xxh3_64(&codec::to_value(&content).bytes);
         format!("{} {} {} {history:?} {content} {shape:?}", options.store, snapshot.cut().cell, snapshot.at)
@@ -188,7 +188,7 @@ async fn fill(
     checkpoint.write(&options)?;
     drop((engines, drives));
     if checkpoint.needs_setup {
-        set_up(options.clone()).await?;
+        set_up(options.clone(), snapshot, start).await?;
     }
     Ok(Checkpoint::path(&options).map_or(Ok(()), std::fs::remove_file)?)
 }
@@ -234,7 +234,7 @@ fn has_unique_index(cell: &Cell) -> bool {
 }
 
 /// Activates triggers and unique indexes before any client can write.
-async fn set_up(options: CellOptions) -> Result<(), RestoreError> {
+async fn set_up(options: CellOptions, snapshot: &Snapshot, start: TxClock) -> Result<(), RestoreError> {
     let cell = open(options).await?;
     let marked = async {
         if !cell.state().apps.triggers.is_empty() {
@@ -243,6 +243,17 @@ async fn set_up(options: CellOptions) -> Result<(), RestoreError> {
                 .await?
                 .committed()
                 .ok_or("the triggers could not be installed")?;
+            let apps = cell.state().apps.clone();
+            let queues_of = |table: TableId| {
+                Vec::from_iter(
+                    apps.triggers.iter().filter(|it| it.is_on && it.table == table).map(|it| it.queue),
+                )
+            };
+            let write = async |events: Vec<RowOp>| {
+                let committed = cell.write_ops(events, step_deadline()).await?.committed();
+                committed.map(drop).ok_or_else(|| RestoreError::from("trigger events could not be written"))
+            };
+            snapshot.redo_events(queues_of, start, write).await?;
         }
         if has_unique_index(&cell) {
             Values::new(cell.clone()).build_indexes().await?;
@@ -265,14 +276,17 @@ pub fn compare_restored(
 
 async fn compare(options: CellOptions, snapshot: &Snapshot) -> Result<(), RestoreError> {
     let cell = open(options).await?;
+    let start = cell.state().backups.restored.as_ref().map_or(TxClock::MAX, |restored| restored.start);
     let compared = async {
         for table in snapshot.tables().into_iter().chain([OUTCOMES]) {
             let request = ScanRequest { keys_only: false, ..ScanRequest::keys(table, Bytes::new(), None) };
             let mut scan = cell.scan(request, Instant::now() + WITHIN).await?;
             let (mut found, mut expected) = (Digest::default(), Digest::default());
-            while let rows = scan.next(usize::MAX, crate::cell_source::CHUNK_BYTES).await?
+            while let mut rows = scan.next(usize::MAX, crate::cell_source::CHUNK_BYTES).await?
                 && !rows.is_empty()
             {
+                // The restore has added the events of pending range operations.
+                rows.retain(|row| !table.is_reserved() || row.time < start);
                 found += Digest::of(&rows);
             }
             let mut reader = snapshot.read(table, KeyRange::ALL);

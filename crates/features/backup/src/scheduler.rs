@@ -7,7 +7,7 @@
 
 use crate::cell_source::{CellSource, PIN_LASTS_MAX};
 use crate::history::retained_tables;
-use crate::source::{Cut, Page, Request, Source};
+use crate::source::{Cut, Page, Request, Source, SourceError};
 use crate::watchdog::{BackupStatus, LEASE, Reports};
 use crate::{BackupError, Depth, Job, Manifest, Repository, Target};
 use metrics::{counter, gauge};
@@ -348,6 +348,15 @@ impl Scheduler<'_> {
         let job = Job { patience: ARCHIVE_EVERY, ..self.job };
         let keys = job.catalog_keys().await?;
         let cut = job.cut().await?;
+        if newest.manifest.cut.has_format_4()
+            && newest.manifest.recovered_at != self.cell.state().recovered_at
+        {
+            *locked(&self.newest) = None;
+            return Err(SourceError::Refused(
+                "the cell was recovered by force, so a full backup is due".into(),
+            )
+            .into());
+        }
         if retains_more(&newest.manifest.cut, &cut) {
             self.history_wanted_at.store(cut.time.0, Ordering::Relaxed);
         }

@@ -3,11 +3,10 @@
 
 use crate::erasures::Erased;
 use crate::history::{complete_since, is_longer, retained_tables};
-use crate::reader::{TableBackupReader, TableReader};
+use crate::reader::TableReader;
 use crate::source::{Cut, Settings};
 use crate::{BackupError, BackupId, Coverage, Manifest, Repository, TableBackup, Timeline};
 use skein_model::apps::APP_TABLES;
-use skein_model::system_tables::CATALOG_KEYS;
 use skein_model::system_tables::IDEMPOTENCY_RECORDS;
 use skein_model::{KeyRange, Schema, TableId, TxClock};
 use std::collections::BTreeMap;
@@ -253,30 +252,11 @@ impl Snapshot {
         at: TxClock,
         with_history: bool,
     ) -> TableReader {
-        let late = self.chain[0].late_events.iter().filter(|saved| saved.id == table);
-        let mut layers = Vec::from_iter(
-            late.map(|saved| TableBackupReader::new(&self.repository, &self.chain[0], saved, &range.start)),
-        );
-        for backup in &self.chain {
-            let mut add = |saved: &TableBackup| {
-                layers.push(TableBackupReader::new(&self.repository, backup, saved, &range.start));
-            };
-            // A copy of the history may lack versions that were visible before it starts.
-            let is_wanted = if table == CATALOG_KEYS { at < backup.id.until } else { with_history };
-            if let Some(history) = backup.history_of(table).filter(|it| is_wanted && it.since <= at) {
-                add(&history.saved);
-            }
-            // A copy of the catalog's keys describes only the timestamp of its backup, and an
-            // archive part has none if they are unchanged.
-            if table == CATALOG_KEYS && (backup.table(table).is_none() || at < backup.id.until) {
-                continue;
-            }
-            let Some(saved) = backup.table(table) else { break };
-            add(saved);
-            if saved.whole {
-                break;
-            }
-        }
-        TableReader::new(layers, at, range).with_late_events(table).without(table, &self.erased)
+        TableReader::of_chain(
+            (&self.repository, &self.chain),
+            (table, range),
+            (at, with_history),
+            &self.erased,
+        )
     }
 }

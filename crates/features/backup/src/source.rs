@@ -1,6 +1,7 @@
 //! The interface through which a backup job reads the cell. A server calls its cell directly, and
 //! `skein backup` sends the same requests to the admin port.
 
+use crate::ManualTarget;
 use crate::block::{self, Digest};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
@@ -8,6 +9,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use skein_catalog::backups::{BackupSchedule, Restored};
 use skein_model::large::SavedChunk;
+use skein_model::ranges::PendingRange;
 use skein_model::{CellVersion, TableId, TxClock, Window, binary};
 use skein_storage::rows::ScanRow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -58,6 +60,15 @@ pub enum Request {
     /// Waits until the range operations up to this timestamp have written their trigger events.
     /// Requires cell version 0.10.
     AwaitEvents(TxClock),
+    /// Asks for the range operations up to this timestamp that have rows left to store. Requires
+    /// cell version 0.10.
+    PendingRanges(TxClock),
+    /// Asks for the targets to which commands have written.
+    ManualTargets,
+    /// Adds or updates such a target.
+    PutManualTarget(ManualTarget),
+    /// Asks for the catalog version of the last forced recovery, or zero.
+    RecoveredAt,
 }
 
 /// The response to a [`Request`].
@@ -76,6 +87,13 @@ pub enum Response {
     /// The response to [`Request::AwaitEvents`]: a timestamp after those events, or `None` if the
     /// cell has no triggers.
     EventsUntil(Option<TxClock>),
+    /// The response to [`Request::PendingRanges`]: the operations, oldest first, and the
+    /// [timestamp after the events](Response::EventsUntil) of all other ones.
+    PendingRanges(Vec<PendingRange>, Option<TxClock>),
+    /// The response to [`Request::ManualTargets`].
+    ManualTargets(Vec<ManualTarget>),
+    /// The response to [`Request::RecoveredAt`].
+    RecoveredAt(u64),
 }
 
 /// The start of a table's history.

@@ -6,6 +6,7 @@
 //! CELL/unfinished/NAME  a checkpoint of a backup that is running, or was interrupted
 //! CELL/damaged/ID       what a check has found wrong with that backup
 //! CELL/erasures/NAME    key ranges that no restore may return
+//! CELL/ids/NUMBER       an empty file by which the cell recognises a manual target
 //! CELL/trash/TIME       the files that a prune found unneeded at that time
 //! ```
 //!

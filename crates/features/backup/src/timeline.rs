@@ -120,8 +120,12 @@ impl Timeline {
             let after = spans.iter().map(|span| span.0).find(|first| at < *first);
             let nearest: Vec<String> = before.into_iter().chain(after).map(moment).collect();
             let nearest = if nearest.is_empty() { "none".to_owned() } else { nearest.join(" and ") };
+            let advice = match after {
+                None => "; if the cell is running, try again after its next archive or backup",
+                Some(_) => "",
+            };
             BackupError::NoSuchMoment(format!(
-                "no complete backup covers {}; nearest restore points: {nearest}",
+                "no complete backup covers {}; nearest restore points: {nearest}{advice}",
                 moment(at)
             ))
         })

@@ -163,7 +163,7 @@ impl Repository {
         saved: &TableBackup,
         erased: &Erased,
     ) -> Result<Digest, BackupError> {
-        if !full.cut.is_replicated(saved.id) && !erased.ranges.touches(saved.id) {
+        if !full.cut.is_replicated(saved.id) && !erased.touches(saved.id) {
             return Ok(saved.digest);
         }
         let (mut reader, mut digest) = (TableBackupReader::new(self, full, saved, &[]), Digest::default());
@@ -205,7 +205,7 @@ impl Repository {
         };
         let mut tables: BTreeSet<_> = snapshot.tables().into_iter().collect();
         // The cell erases its own copies of rows later, and leaves no tombstones.
-        tables.retain(|table| !table.is_reserved() || erased.ranges.last().is_none());
+        tables.retain(|table| !table.is_reserved() || erased.last().is_none());
         for saved in full.tables.iter().filter(|saved| tables.contains(&saved.id)) {
             let (mut reader, mut digest) = (snapshot.read(saved.id, KeyRange::ALL), Digest::default());
             while let Some(rows) = reader.next().await? {

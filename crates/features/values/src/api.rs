@@ -42,6 +42,9 @@ pub fn install(cell: &Cell, server: &mut Extensions) {
     cell.add_eraser("large values and indexes", skein_cell::ErasureStage::Rows, |cell, erasure| {
         Box::pin(erasure::erase(cell, erasure))
     });
+    cell.add_eraser("index builds", skein_cell::ErasureStage::Rows, |cell, erasure| {
+        Box::pin(crate::indexes::erasure::erase(cell, erasure))
+    });
     // By then, all features have added their erasers.
     let erasing = cell.clone();
     server.on_start.push(Box::new(move |_| erasing.start_erasing()));

@@ -1,6 +1,7 @@
 //! Queries by secondary index, and the state of each index.
 
 pub(crate) mod build;
+pub(crate) mod erasure;
 mod large_json;
 pub(crate) mod state;
 
@@ -55,8 +56,11 @@ impl Values {
         Box::pin(async move {
             loop {
                 let scan = self.search_index_within(query.clone(), rows.clone(), deadline).await?;
-                let (_, mut then) = self.table_indexes(query.table, Some(scan.until()), deadline).await?;
-                if then.states.remove(&query.index) == Some(IndexState::Ready) {
+                let (version, mut then) =
+                    self.table_indexes(query.table, Some(scan.until()), deadline).await?;
+                if then.states.remove(&query.index) == Some(IndexState::Ready)
+                    || version.is_none() && self.was_ready(query.table, &query.index, scan.until()).await?
+                {
                     return Ok(Ok(scan));
                 }
                 let (time, mut now) = self.table_indexes(query.table, None, deadline).await?;

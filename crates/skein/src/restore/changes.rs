@@ -36,6 +36,8 @@ pub(super) struct Changes<'a> {
     pub(super) rows: u64,
     created: u64,
     deleted: u64,
+    /// The number of rows in the backup that the cell has erased.
+    pub(super) erased: u64,
     triggers: BTreeSet<String>,
     /// A timestamp before the first write.
     before: Option<u64>,
@@ -62,6 +64,7 @@ impl<'a> Changes<'a> {
             rows,
             created,
             deleted,
+            erased: 0,
             triggers,
             before,
             duplicates,
@@ -129,6 +132,7 @@ impl<'a> Changes<'a> {
         let Changes { rows, created, deleted, triggers, .. } = self;
         let changed = rows - created - deleted;
         let mut text = format!("{created} created, {changed} changed, {deleted} deleted");
+        text.extend(self.range.and_then(RestoredRange::bounds).map(|bounds| format!(", among {bounds}")));
         if !triggers.is_empty() {
             text += &format!(
                 "; triggers that fire for each row: {}",

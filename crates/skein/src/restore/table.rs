@@ -96,7 +96,7 @@ struct TableCopy<'a> {
 }
 
 impl TableCopy<'_> {
-    /// Replaces the key range, or else the whole table. Returns the number of rows in the backup.
+    /// Replaces the key range, or else the whole table. Returns the number of rows that it then has.
     async fn send(&self, only_range: bool, changes: &mut Changes<'_>) -> Result<u64, CliError> {
         let KeyRange { mut start, end } = if only_range { self.keys.clone() } else { KeyRange::ALL };
         let nothing_at = |key: &Bytes| Replacement {
@@ -127,7 +127,7 @@ impl TableCopy<'_> {
         }
         self.put(changes, Replacement { start, end, blocks: Vec::new(), chunk: None }).await?;
         changes.finish(self.into, self.what, "").await?;
-        Ok(rows)
+        Ok(rows.saturating_sub(changes.erased))
     }
 
     /// Sends the chunks of a row's large value, each with the `empty` replacement.

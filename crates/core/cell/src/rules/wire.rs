@@ -118,18 +118,11 @@ pub fn encode<T: Serialize>(message: &T) -> Result<Bytes, WireError> {
     Ok(bytes.into())
 }
 
+pub use skein_model::binary::to_value;
+
 /// Decodes a message, rejecting trailing bytes.
 pub fn decode<T: DeserializeOwned>(what: &'static str, bytes: &[u8]) -> Result<T, WireError> {
     binary::decode(bytes).map_err(|why| WireError { what, why })
-}
-
-/// Encodes the value for an internal server row.
-pub fn to_value(record: &impl Serialize) -> skein_model::Value {
-    // Encoding these types cannot fail.
-    skein_model::Value {
-        content_type: skein_model::ContentType::binary(),
-        bytes: encode(record).unwrap_or_default(),
-    }
 }
 
 /// The inverse of [`to_value`].

@@ -435,6 +435,32 @@ impl PeerState {
         }
     }
 
+    /// Replaces the catalog replica of a peer that has left the catalog's group with an empty one,
+    /// because it no longer learns of removed secrets. The error says what to wait for.
+    pub(super) async fn empty_former_catalog_replica(&self) -> Result<(), String> {
+        let (group, replica, state) = (RaftGroupId::CATALOG, self.catalog.group(), self.catalog_state());
+        let is_empty = replica.status().log_end == 0 && !self.catalog.applied_state().is_bootstrapped();
+        if is_empty || state.catalog_replicas().contains(&self.me()) {
+            return Ok(());
+        }
+        if replica.failure().is_none()
+            && self.marks.distrust_of(group).is_none()
+            && !self.is_rebuilding(group)
+        {
+            replica.retire(true);
+            let peers: Arc<dyn Peers> = Arc::new(self.client.clone());
+            if let Some(committed) =
+                may_remove(&peers, group, replica.replica_id(), &state.catalog_replicas(), ASK_WITHIN).await
+                && self.is_superseded(group, &committed).await == Ok(true)
+            {
+                let renewed = self.catalog.renew(self.drives.clone(), ReplicaId(self.random_u64())).await;
+                return renewed.map_err(|error| format!("deleting its former copy of the catalog: {error}"));
+            }
+            replica.retire(false);
+        }
+        Err("it is leaving the catalog's replicas".to_owned())
+    }
+
     pub(super) async fn remove_replica(&self, group: RaftGroupId) -> Result<(), String> {
         let open = self.groups.open().remove(&group);
         self.publish_routes();

@@ -60,9 +60,10 @@ impl ScrubDisks {
     async fn scrub(&mut self, peer: &PeerState, request: ScrubRequest) -> Result<(), Obstacle> {
         let replicas = peer.groups.all();
         check_catalog(peer, request.catalog)?;
+        peer.empty_former_catalog_replica().await?;
         check_drives(peer, &replicas).await?;
         replicas.iter().for_each(|(group, _)| peer.read_demand.note(*group));
-        replicas.iter().try_for_each(|(group, cohort)| check_applied(*group, cohort, request.until))?;
+        replicas.iter().try_for_each(|(group, cohort)| check_applied(peer, *group, cohort, request.until))?;
         for (group, cohort) in &replicas {
             if *peer.stopping.borrow() {
                 return Err("the peer is stopping".into());
@@ -73,7 +74,7 @@ impl ScrubDisks {
         for (group, cohort) in &replicas {
             let rows = cohort.rows();
             if rows.needs_scrub(request.until) || blocking(move || rows.has_obsolete_files()).await?? {
-                return Err(format!("old files of group {group} are still being read").into());
+                return Err(format!("old files of {} are still being read", name_of(peer, *group)).into());
             }
         }
         peer.update_recovery_copies().await;
@@ -101,16 +102,15 @@ impl ScrubDisks {
         if is_complete {
             return Ok(());
         }
-        if !peer.catalog_state().catalog_replicas().contains(&peer.me()) {
-            // A former catalog replica never applies the entry that removed it, so cannot purge it.
-            let log = peer.log.clone();
-            blocking(move || log.carry_through_scrub(RaftGroupId::CATALOG.0)).await??;
-        }
         for (_, cohort) in replicas {
             cohort.checkpoint().await?;
         }
         Err("replacing its log".into())
     }
+}
+
+fn name_of(peer: &PeerState, group: RaftGroupId) -> String {
+    peer.catalog_state().group_name(group)
 }
 
 /// Checks that this peer has the catalog changes that precede the scrub.
@@ -129,20 +129,25 @@ async fn check_drives(peer: &PeerState, replicas: &[(RaftGroupId, Cohort)]) -> R
         return Err(format!("drive {id:x} has failed ({why}); detach it, and destroy its data").into());
     }
     if let Some(group) = *locked(&peer.drive_set.guarded) {
-        return Err(format!("group {group} is moving to another drive").into());
+        return Err(format!("{} is moving to another drive", name_of(peer, group)).into());
     }
     let drives = peer.drive_set.clone();
     for group in blocking(move || drives.groups()).await?? {
         let is_open = group == RaftGroupId::CATALOG || replicas.iter().any(|(open, _)| *open == group);
         if !is_open || peer.groups.failure(group).is_some() {
-            return Err(format!("its replica of group {group} is not running").into());
+            return Err(format!("its replica of {} is not running", name_of(peer, group)).into());
         }
     }
     Ok(())
 }
 
 /// Checks that a replica has applied and finished all erasures up to a timestamp.
-fn check_applied(group: RaftGroupId, cohort: &Cohort, until: TxClock) -> Result<(), Obstacle> {
+fn check_applied(
+    peer: &PeerState,
+    group: RaftGroupId,
+    cohort: &Cohort,
+    until: TxClock,
+) -> Result<(), Obstacle> {
     let what = if cohort.ownership().is_changing() {
         "is being resharded"
     } else if cohort.closed() < until {
@@ -157,7 +162,7 @@ fn check_applied(group: RaftGroupId, cohort: &Cohort, until: TxClock) -> Result<
     } else {
         return Ok(());
     };
-    Err(format!("group {group} {what}").into())
+    Err(format!("{} {what}", name_of(peer, group)).into())
 }
 
 async fn scrub_store(
@@ -172,9 +177,11 @@ async fn scrub_store(
     }
     let needed = stats(cohort).await.disk_bytes.into_iter().max().unwrap_or(0);
     if !peer.drive_set.of(group)?.space.has_room_to_free(needed) {
-        return Err(
-            format!("group {group} needs {needed} bytes to rewrite its files; free some disk space").into()
-        );
+        return Err(format!(
+            "{} needs {needed} bytes to rewrite its files; free some disk space",
+            name_of(peer, group)
+        )
+        .into());
     }
     Ok(after_checkpoint(cohort, move || rows.scrub(until)).await?)
 }

@@ -4,7 +4,7 @@
 use super::{Cohort, read_chunk, read_reply};
 use crate::rules::closed::Closed;
 use crate::rules::error::RequestError;
-use skein_model::{ReadReply, TableId, TxClock, locked, row_hash};
+use skein_model::{Pick, ReadReply, TableId, TxClock, locked, row_hash};
 use skein_storage::rows::{ChunkBudget, Rows, RowsError, ScanPosition, ScanRow, ScanSpec};
 use std::sync::Arc;
 use std::time::Duration;
@@ -150,7 +150,7 @@ impl Cohort {
         budget: ChunkBudget,
     ) -> Result<Option<(Vec<ScanRow>, Option<ScanPosition>)>, RequestError> {
         let slice = spec.slice;
-        if self.answers_for(slice).is_err() {
+        if self.answers_for(slice).is_err() || spec.window.pick == Pick::Stored {
             return Ok(None);
         }
         let Some(rows) =

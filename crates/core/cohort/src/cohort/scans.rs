@@ -229,6 +229,10 @@ impl Cohort {
         };
         let slice = spec.slice;
         self.check_opened(|owned| owned.covers(slice))?;
+        if spec.window.pick == Pick::Stored {
+            // A deposed leader may lack the rows of an operation that has finished.
+            self.read_time(At::Present, deadline).await?;
+        }
         let (until, rows) = loop {
             let (until, rows) = self.read_time(at, deadline).await?;
             let (first, end) = spec.rest(&from);

@@ -11,7 +11,7 @@ use crate::rules::two_phase::{TxAttempt, TxKnowledge};
 use bytes::Bytes;
 use hashbrown::HashMap;
 use skein_model::planted::{self, Bug};
-use skein_model::system_tables::{ORIGINS, OUTCOMES, STAGED_WRITES};
+use skein_model::system_tables::{ORIGINS, OUTCOMES, RANGES, STAGED_WRITES};
 use skein_model::{Marker, RangeAction, RangeOp, TableId, TxClock, TxId, TxOutcome, VersionInfo};
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -359,7 +359,7 @@ impl AppliedLocks {
 
     /// Whether a scan of these rows at this timestamp must wait.
     pub(crate) fn hinders_scan(&self, table: TableId, from: &[u8], end: Option<&[u8]>, at: TxClock) -> bool {
-        if table == OUTCOMES || table == ORIGINS {
+        if [OUTCOMES, ORIGINS, RANGES].contains(&table) {
             return self.earliest().is_some_and(|time| time <= at);
         }
         if self.tables.get(&table).is_some_and(|(time, _)| *time <= at) {

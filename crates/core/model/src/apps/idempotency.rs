@@ -51,6 +51,9 @@ pub struct RecordKey<'a> {
 }
 
 impl<'a> RecordKey<'a> {
+    /// The start of the keys whose values are copies of the rows that a transaction has read.
+    pub const SEEN_ROWS_PREFIX: [u8; 4] = [0xff; 4];
+
     /// Encodes the key in [`IDEMPOTENCY_RECORDS`].
     pub fn encode(self) -> Bytes {
         let mut key = Vec::with_capacity(44 + self.key.len());

@@ -51,7 +51,7 @@ impl ErasedHistory {
     }
 
     pub(crate) fn value(&self) -> Value {
-        super::to_value(self)
+        crate::binary::to_value(self)
     }
 
     /// The timestamp up to which the versions of a row or an index entry are erased, or zero.

@@ -2,10 +2,11 @@
 
 use super::{RangeAction, RangeOp};
 use crate::{TableId, TxClock, VersionInfo};
+use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
 /// A committed range operation that a cohort has not finished.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PendingRange {
     /// The operation.
     pub op: RangeOp,

@@ -25,35 +25,12 @@ impl Log {
         let spares = {
             let mut queue = lock(&shared.queue);
             queue.scrub_all_segments();
-            queue.carried_group = None;
             std::mem::take(&mut queue.spares)
         };
         let remove = |name: &String| {
             shared.disk.remove(name).map_err(LogError::io("delete", shared.disk.describe(name)))
         };
         spares.iter().map(remove).fold(Ok(()), Result::and)
-    }
-
-    /// Exempts a group that cannot purge its last entries from the scrub, and copies a batch of
-    /// them to a new segment. Call this repeatedly. Blocks while it reads them.
-    ///
-    /// # Errors
-    ///
-    /// Those of [`Log::rewrite_old_entries`].
-    pub fn carry_through_scrub(&self, id: u64) -> Result<(), LogError> {
-        let (through, current) = {
-            let mut queue = lock(&self.handle.shared.queue);
-            queue.carried_group = Some(id);
-            (queue.scrubbed_through, queue.generation)
-        };
-        let group = self.group(id);
-        let oldest = group.group.lock().oldest_generation();
-        match oldest.zip(through) {
-            Some((oldest, through)) if oldest <= through && through < current => {
-                group.rewrite(group.copy_batch(oldest)?, Box::new(drop))
-            }
-            _ => Ok(()),
-        }
     }
 
     /// Advances the scrub, and returns whether it is complete. That requires every group to purge

@@ -128,8 +128,6 @@ pub(super) struct Queue {
     pub spares: Vec<String>,
     /// During a [scrub](super::scrub), the last generation that must not be recycled.
     pub scrubbed_through: Option<u64>,
-    /// The group whose entries the scrub copies instead of waiting for their purge.
-    pub carried_group: Option<u64>,
     pub groups: usize,
     /// The error that stopped the log from accepting operations.
     pub fault: Option<LogError>,
@@ -219,10 +217,7 @@ impl Shared {
                 queue.push(Op { group: group.clone(), id: 0, work: Work::Committed(hint), done: None });
             }
             apply(&mut memory, &work, queue.next_op);
-            if matches!(work, Work::Rewrite(_))
-                && queue.scrubbed_through.is_some()
-                && queue.carried_group != Some(group.id)
-            {
+            if matches!(work, Work::Rewrite(_)) && queue.scrubbed_through.is_some() {
                 // The copies may contain erased data.
                 queue.scrub_all_segments();
             }
@@ -540,7 +535,6 @@ pub(super) fn queue(
         kept,
         spares,
         scrubbed_through: None,
-        carried_group: None,
         groups,
         fault: None,
         closing: false,

@@ -41,6 +41,19 @@ impl Rows {
         drop(applying);
         Ok(Removals { table, state, pending })
     }
+
+    /// Like [`Rows::readable`], for [`Pick::Stored`](skein_model::Pick::Stored). It waits only for
+    /// staged writes that a truncation has deleted, because they need tombstones.
+    pub(super) fn stored(&self, table: TableId, at: TxClock) -> Result<Removals, RowsError> {
+        let (pending, state) = (self.pending_ranges(), self.usable_table(table, at)?);
+        let emptied = state.as_ref().map_or(TxClock::ZERO, |state| state.emptied_by(at));
+        let mut earlier = pending.iter().filter(|range| range.op.table == table && range.time < emptied);
+        if earlier.any(|range| matches!(range.op.action, RangeAction::Apply { .. })) {
+            return Err(RowsError::RangePending { table });
+        }
+        let erasures = pending.iter().filter(|range| range.op.action == RangeAction::Erase);
+        Ok(Removals { table, state, pending: erasures.cloned().collect() })
+    }
 }
 
 impl Removals {

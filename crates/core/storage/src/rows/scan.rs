@@ -16,11 +16,12 @@ use super::{Rows, RowsError, TxRecord, Version, decode_head, decode_past, head_a
 use crate::engine::{BLOCK_BYTES_MAX, Keyspace, PartialEntry, PartialRange, ValuePrefix, View};
 use bytes::{Bytes, BytesMut};
 use skein_model::ranges::PendingRange;
-use skein_model::system_tables::{ORIGINS, OUTCOMES};
+use skein_model::system_tables::{ORIGINS, OUTCOMES, RANGES};
 use skein_model::{
     ContentType, KeyRange, Order, Pick, RangeAction, Slice, TableId, TxClock, TxId, Value, VersionInfo,
     Window,
 };
+use std::cmp::Reverse;
 use std::ops::Bound;
 
 /// The maximum number of entries examined per chunk, regardless of how many are selected.
@@ -176,6 +177,9 @@ impl Rows {
     /// The removals that a scan must apply. Fails if the scan cannot run now.
     fn scanned(&self, spec: &ScanSpec, from: &ScanPosition) -> Result<Removals, RowsError> {
         let (table, until) = (spec.table, spec.window.until);
+        if spec.window.pick == Pick::Stored {
+            return self.stored(table, until);
+        }
         // The origin index gets the entries of a replicated deletion together with its tombstones.
         if table == ORIGINS
             && let Some(range) = self.pending_ranges().iter().find(|range| {
@@ -217,7 +221,8 @@ impl Rows {
         // A scan for changes can skip old entries, unless old rows were removed after `since` and
         // have no tombstones. The scan must report those deletions.
         let Window { pick, since, .. } = spec.window;
-        let only_changes = (matches!(pick, Pick::Between | Pick::Incremental) || spec.table == OUTCOMES)
+        let only_changes = (matches!(pick, Pick::Between | Pick::Incremental | Pick::Stored)
+            || spec.table == OUTCOMES)
             && removals.first_after(since, start, end).is_none();
         let first = if only_changes { super::lock(&self.inner.time_index).first_after(since) } else { 0 };
         let view = self.engine().view_from(first)?;
@@ -238,9 +243,10 @@ impl Rows {
         let next = match spec.window.pick {
             _ if spec.table == OUTCOMES => chunk.outcomes(from),
             _ if spec.table == ORIGINS => chunk.origins(self, from),
+            _ if spec.table == RANGES => Ok(chunk.pending_ranges(self, from)),
             Pick::Latest => chunk.latest(self, from),
             Pick::Copied => chunk.copied(from),
-            Pick::Between | Pick::Through | Pick::Incremental => chunk.versions(from),
+            Pick::Between | Pick::Through | Pick::Incremental | Pick::Stored => chunk.versions(from),
         }?;
         // Check again: if the horizon advanced during the scan, versions may have been dropped and
         // missed.
@@ -548,6 +554,28 @@ impl<'a> ScanChunk<'a> {
         Ok(None)
     }
 
+    /// Scans [`RANGES`]. Each operation is a tombstone with its timestamp.
+    fn pending_ranges(&mut self, rows: &Rows, from: &ScanPosition) -> Option<ScanPosition> {
+        let pending = rows.pending_ranges();
+        let ranges =
+            pending.iter().filter(|it| it.op.action.changes_rows() && it.time <= self.spec.window.until);
+        let mut ranges =
+            Vec::from_iter(ranges.map(|range| (range.op.key(), Reverse(range.time), range.info)));
+        ranges.sort_by(|a, b| (&a.0, a.1).cmp(&(&b.0, b.1)));
+        for (key, Reverse(time), info) in ranges {
+            if (&from.key, Reverse(from.time)) <= (&key, Reverse(time))
+                && self.spec.slice.contains(RANGES, &key)
+            {
+                if self.is_spent() {
+                    return Some(ScanPosition { key, time });
+                }
+                self.examined += 1;
+                self.yield_row(key, Version { time, value: None, info });
+            }
+        }
+        None
+    }
+
     /// Scans [`OUTCOMES`].
     fn outcomes(&mut self, from: &ScanPosition) -> Result<Option<ScanPosition>, RowsError> {
         let Window { since, until, .. } = self.spec.window;
@@ -678,7 +706,8 @@ impl<'a> ScanChunk<'a> {
         let time = version.time;
         let Window { pick, since, .. } = self.spec.window;
         let is_extended = || version.info.ttl.is_some_and(|ttl| since < ttl.extended_at());
-        let selected = since < time || pick == Pick::Through || (pick == Pick::Incremental && is_extended());
+        let has_extensions = matches!(pick, Pick::Incremental | Pick::Stored);
+        let selected = since < time || pick == Pick::Through || (has_extensions && is_extended());
         if selected {
             // A row may have many versions, so a chunk can end between them.
             if self.is_spent() {

@@ -172,7 +172,7 @@ impl Model {
                     Pick::Latest => n == 0 && since < *time && value.is_some(),
                     Pick::Between => since < *time,
                     Pick::Through => true,
-                    Pick::Copied | Pick::Incremental => unreachable!("not among the picks"),
+                    Pick::Copied | Pick::Incremental | Pick::Stored => unreachable!("not among the picks"),
                 };
                 if selected {
                     found.push(row(*time, value));

@@ -10,7 +10,7 @@ mod uniqueness;
 use crate::api::{message, not_from_skein};
 use crate::block;
 use crate::cell_source::CellSource;
-use crate::erasures::{ErasedRanges, ranges_of};
+use crate::erasures::{Erased, ranges_of};
 use crate::source::Replacement;
 use differences::{Counts, Moment, RowPairs, STEP};
 use rewrite::{BackupRows, Goal, Rewrite};
@@ -139,7 +139,7 @@ fn checked_rows(
             rows.push(ScanRow { value: Some(value), ..row });
         }
     }
-    Ok((BackupRows { keys, rows, chunk }, memory))
+    Ok((BackupRows { keys, rows, chunk, erased: 0 }, memory))
 }
 
 /// Removes the rows that this cell has erased since their backup, whose target may not know that.
@@ -150,9 +150,9 @@ async fn omit_erased(view: &View<'_>, source: &str, part: &mut BackupRows) -> Ht
     if cell.name()? == name || catalog.restores().any(|restore| restore.from == name && at <= restore.at) {
         let mut erasures = cell.erasures_since(at, view.deadline()).await?;
         erasures.retain(|erasure| !erasure.is_purge);
-        let erased: ErasedRanges =
-            erasures.into_iter().flat_map(|it| ranges_of(it, &catalog.schema)).collect();
-        part.rows.retain(|row| erased.until(table, &row.key) == TxClock::ZERO);
+        let erased = Erased::new(erasures.into_iter().flat_map(|it| ranges_of(it, &catalog.schema)));
+        part.erased =
+            part.rows.extract_if(.., |row| erased.until(table, &row.key) != TxClock::ZERO).count() as u64;
         part.chunk.take_if(|chunk| erased.until(table, &chunk.key) != TxClock::ZERO);
     }
     Ok(())

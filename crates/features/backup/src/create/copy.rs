@@ -3,14 +3,16 @@
 
 use super::runs::{Checkpoint, Runs};
 use super::{Job, odd_answer};
-use crate::catalog_history::keys_read_after;
 use crate::history::{complete_since, retained_tables};
 use crate::manifest::History;
 use crate::source::{Cut, Horizon, Page, Request, Response, SourceError};
 use crate::target::patiently;
 use crate::{BackupError, BackupId, Coverage, Kind, Manifest, TableBackup};
 use skein_model::planted::{self, Bug};
-use skein_model::system_tables::{APP_CHANGED_VALUES, APP_EVENTS, CATALOG_HISTORY, CATALOG_KEYS, OUTCOMES};
+use skein_model::ranges::PendingRange;
+use skein_model::system_tables::{
+    APP_CHANGED_VALUES, APP_EVENTS, CATALOG_HISTORY, CATALOG_KEYS, OUTCOMES, STAGED_WRITES,
+};
 use skein_model::{Pick, Retain, Schema, TableId, TxClock, Window};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -47,6 +49,10 @@ impl Job<'_> {
         let (until, since) = (cut.time, parent.map_or(cut.time, |parent| parent.id.until));
         let schema = Schema::parse(&cut.schema)
             .map_err(|why| SourceError::Refused(format!("cannot parse the cell's schema: {why}")))?;
+        let recovered_at = match parent {
+            Some(parent) if parent.cut.has_format_4() => parent.recovered_at,
+            _ => self.recovered_at(cut).await?,
+        };
         let mut runs = Runs::resume(*self, from);
         let latest = Window { pick: Pick::Latest, since: TxClock::ZERO, until };
         let keys = match keys {
@@ -56,9 +62,12 @@ impl Job<'_> {
             }
             None => runs.first_copy(CATALOG_KEYS),
         };
-        let late_events = runs.add_late_events(cut).await?;
+        // A row that leaves the staged writes meanwhile is found in its table, which is read later.
+        let (mut pending_ranges, late_events) = runs.add_late_events(cut).await?;
+        let staged = runs.add_staged_writes(cut, since, &pending_ranges).await?;
         let Tables { saved: mut tables, gaps, snapshots, has_lost_table } =
-            runs.add_tables(cut, &schema, parent).await?;
+            runs.add_tables(cut, &schema, chain, &pending_ranges).await?;
+        pending_ranges.retain(|range| tables.iter().any(|saved| saved.id == range.op.table));
         let is_full =
             parent.is_none() || kind == Kind::Increment && snapshots != 0 && snapshots == tables.len();
         let parent = parent.filter(|_| !is_full);
@@ -70,37 +79,31 @@ impl Job<'_> {
             Some(_) => Coverage::Rows,
             None => Coverage::End,
         };
-        tables.extend(keys);
+        tables.extend(keys.into_iter().chain(staged));
         // Transaction outcomes never change, so it is harmless if some were garbage-collected
         // before they could be backed up.
         let continues = parent.is_some_and(|parent| parent.table(OUTCOMES).is_some());
         tables.push(runs.add(OUTCOMES, if continues { Window { since, ..latest } } else { latest }).await?);
-        if cut.has_format_4() {
-            let since = if parent.is_some() { since } else { keys_read_after(until) };
-            let saved =
-                match runs.add(CATALOG_HISTORY, Window { pick: Pick::Incremental, since, until }).await {
-                    Err(BackupError::Source(SourceError::Gone)) => {
-                        runs.add(CATALOG_HISTORY, Window { since, ..latest }).await
-                    }
-                    saved => saved,
-                };
-            tables.extend(Some(saved?).filter(|saved| !saved.segments.is_empty()));
+        let may_supersede_parts = kind == Kind::Increment && coverage == Coverage::Exact;
+        let mut lacks_catalog_changes = false;
+        if parent.is_some_and(|parent| parent.cut.has_format_4()) {
+            let (table, window, from) = (CATALOG_HISTORY, Window { since, ..latest }, Default::default());
+            let Response::Rows(page) = self.ask(Request::Rows { table, window, from, urgent: true }).await?
+            else {
+                return Err(odd_answer());
+            };
+            lacks_catalog_changes = page.rows()?.iter().any(|row| row.value.is_none());
+            tables
+                .extend(Some(runs.add_page(table, window, page)).filter(|saved| !saved.segments.is_empty()));
+        } else if may_supersede_parts {
+            lacks_catalog_changes =
+                patiently(self.patience, || runs.repository.has_archived_keys(since, until)).await?;
+        }
+        if may_supersede_parts && lacks_catalog_changes {
+            // The archive parts know better when the keys changed, so they must be kept.
+            coverage = Coverage::Rows;
         }
         tables.sort_by_key(|table| table.id);
-
-        let mut history = Vec::new();
-        if let Some(parent) = parent.filter(|_| kind == Kind::Increment && coverage != Coverage::End) {
-            // The backup supersedes the archive parts, which alone know when the keys changed.
-            let changes = || runs.repository.archived_key_changes(parent, until);
-            match patiently(self.patience, changes).await? {
-                Some(page) if page.blocks.is_empty() => {}
-                Some(page) if cut.has_format_4() => {
-                    let saved = runs.add_page(CATALOG_KEYS, Window { since, ..latest }, page);
-                    history.push(History { since, saved });
-                }
-                _ => coverage = Coverage::Rows,
-            }
-        }
         let (kind, since) = if is_full { (Kind::Full, until) } else { (kind, since) };
         let mut backup = Manifest {
             id: BackupId { until, kind, since, coverage, number },
@@ -109,10 +112,12 @@ impl Job<'_> {
             runs: Vec::new(),
             attempts: runs.state.attempts.clone(),
             remembered: false,
-            history,
+            history: Vec::new(),
             gaps,
             late_events,
             restores: self.restores(cut).await?,
+            pending_ranges,
+            recovered_at,
         };
         // History can take long to copy, so it is left out of archive parts.
         if kind != Kind::Archive && cut.has_format_4() {
@@ -146,33 +151,74 @@ impl Job<'_> {
     }
 }
 
+/// The pick that selects a table's changes without waiting for these operations.
+fn pick_of_changes(table: TableId, pending: &[PendingRange]) -> Pick {
+    if pending.iter().any(|range| range.op.table == table) { Pick::Stored } else { Pick::Incremental }
+}
+
 impl Runs<'_> {
-    /// See [`Manifest::late_events`].
-    async fn add_late_events(&mut self, cut: &Cut) -> Result<Vec<TableBackup>, BackupError> {
-        let mut copies = Vec::new();
-        if !cut.has_format_4() || !cut.tables.contains(&APP_EVENTS) {
-            return Ok(copies);
-        }
-        let Response::EventsUntil(until) = self.job.ask(Request::AwaitEvents(cut.time)).await? else {
-            return Err(odd_answer());
+    /// Returns [`Manifest::pending_ranges`] and [`Manifest::late_events`]. Only an archive part has
+    /// the former, because other backups wait for the operations.
+    async fn add_late_events(
+        &mut self,
+        cut: &Cut,
+    ) -> Result<(Vec<PendingRange>, Vec<TableBackup>), BackupError> {
+        let (has_apps, mut copies) = (cut.tables.contains(&APP_EVENTS), Vec::new());
+        let request = match self.state.kind {
+            Kind::Archive if cut.has_format_4() => Request::PendingRanges(cut.time),
+            _ if cut.has_format_4() && has_apps => Request::AwaitEvents(cut.time),
+            _ => return Ok(Default::default()),
         };
-        if let Some(until) = until.filter(|until| cut.time < *until) {
+        let (pending, until) = match self.job.ask(request).await? {
+            Response::PendingRanges(pending, until) => (pending, until),
+            Response::EventsUntil(until) => (Vec::new(), until),
+            _ => return Err(odd_answer()),
+        };
+        if let Some(until) = until.filter(|until| has_apps && cut.time < *until) {
             for table in [APP_EVENTS, APP_CHANGED_VALUES] {
                 let saved =
                     self.add(table, Window { pick: Pick::Incremental, since: cut.time, until }).await?;
                 copies.extend((!saved.segments.is_empty()).then_some(saved));
             }
         }
-        Ok(copies)
+        Ok((pending, copies))
     }
 
-    /// Copies the changes to each table since `parent`, or else its newest versions.
+    /// Copies the staged writes that a later archive part may refer to: all of them or, in an
+    /// archive part, the new ones.
+    async fn add_staged_writes(
+        &mut self,
+        cut: &Cut,
+        since: TxClock,
+        pending: &[PendingRange],
+    ) -> Result<Option<TableBackup>, BackupError> {
+        let changes = Window { pick: pick_of_changes(STAGED_WRITES, pending), since, until: cut.time };
+        let saved = match self.state.kind {
+            _ if !cut.has_format_4() => return Ok(None),
+            Kind::Archive => match self.add(STAGED_WRITES, changes).await {
+                Err(BackupError::Source(SourceError::Gone)) => {
+                    self.add(STAGED_WRITES, Window { pick: Pick::Latest, ..changes }).await?
+                }
+                saved => saved?,
+            },
+            _ => {
+                self.add(STAGED_WRITES, Window { pick: Pick::Latest, since: TxClock::ZERO, ..changes })
+                    .await?
+            }
+        };
+        Ok((!saved.segments.is_empty()).then_some(saved))
+    }
+
+    /// Copies the changes to each table since the newest backup in `chain`, or else its newest
+    /// versions.
     async fn add_tables(
         &mut self,
         cut: &Cut,
         schema: &Schema,
-        parent: Option<&Manifest>,
+        chain: &[Manifest],
+        pending: &[PendingRange],
     ) -> Result<Tables, BackupError> {
+        let parent = chain.first();
         let (until, since) = (cut.time, parent.map_or(cut.time, |parent| parent.id.until));
         let (mut tables, mut ids) = (Tables::default(), BTreeSet::from_iter(cut.tables.iter().copied()));
         // The cut does not list a table that has lost its name and all its rows in the meantime.
@@ -195,7 +241,7 @@ impl Runs<'_> {
             }
             let pick = match parent.map(|parent| parent.table(table).filter(|old| old.dropped.is_none())) {
                 Some(Some(_)) if planted::is(Bug::ForgottenDeletion) => Some(Pick::Latest),
-                Some(Some(_)) => Some(Pick::Incremental),
+                Some(Some(_)) => Some(pick_of_changes(table, pending)),
                 // This pick would omit older tombstones that are retained for other cells.
                 Some(None) if !parent.is_some_and(|it| it.cut.is_replicated(table)) => Some(Pick::Through),
                 _ => None,
@@ -223,7 +269,7 @@ impl Runs<'_> {
                 && self.state.kind == Kind::Increment
                 && !tables.gaps.contains_key(&table)
                 && let Some(merged) =
-                    self.add_archived(table, Window { pick: Pick::Between, since, until }).await?
+                    self.add_archived(table, Window { pick: Pick::Between, since, until }, chain).await?
             {
                 saved = Ok(merged);
             }

@@ -4,7 +4,7 @@
 use super::runs::Runs;
 use crate::reader::{TableBackupReader, TableReader};
 use crate::target::{AT_ONCE, patiently};
-use crate::{BackupError, BackupId, Kind, TableBackup};
+use crate::{BackupError, BackupId, Kind, Manifest, TableBackup};
 use skein_model::{KeyRange, TableId, Window};
 use std::collections::BTreeMap;
 
@@ -14,17 +14,32 @@ const MERGED_BYTES_MAX: u64 = 32 << 20;
 
 impl Runs<'_> {
     /// Copies a table's changes in a window from the archive. `None` if the archive lacks some of
-    /// them, or if they are too many to merge.
+    /// them, or if they are too many to merge. `chain` has the backups before the window.
     pub(super) async fn add_archived(
         &mut self,
         table: TableId,
         window: Window,
+        chain: &[Manifest],
     ) -> Result<Option<TableBackup>, BackupError> {
         let merged = async {
-            let Some(layers) = self.archived_copies(table, window).await? else { return Ok(None) };
-            self.add_merged(table, window, TableReader::new(layers, window.until, KeyRange::ALL))
-                .await
-                .map(Some)
+            let Some(parts) = self.archive_parts(table, window).await? else { return Ok(None) };
+            let reader = if parts.iter().flat_map(|part| &part.pending_ranges).any(|it| it.op.table == table)
+            {
+                // The versions of those operations follow from the earlier rows.
+                let (chain, moment) = ([&parts[..], chain].concat(), (window.until, false));
+                TableReader::of_chain(
+                    (&self.repository, &chain),
+                    (table, KeyRange::ALL),
+                    moment,
+                    &Default::default(),
+                )
+            } else {
+                let layer = |part: &Manifest| {
+                    Some(TableBackupReader::new(&self.repository, part, part.table(table)?, &[]))
+                };
+                TableReader::new(parts.iter().filter_map(layer).collect(), window.until, KeyRange::ALL)
+            };
+            self.add_merged(table, window, reader).await.map(Some)
         };
         match merged.await {
             Err(BackupError::Damaged { .. }) => Ok(None),
@@ -32,11 +47,12 @@ impl Runs<'_> {
         }
     }
 
-    async fn archived_copies(
+    /// The parts that cover a window, newest first.
+    async fn archive_parts(
         &self,
         table: TableId,
         window: Window,
-    ) -> Result<Option<Vec<TableBackupReader>>, BackupError> {
+    ) -> Result<Option<Vec<Manifest>>, BackupError> {
         let listed = patiently(self.job.patience, || self.repository.ending_after(window.since)).await?;
         let ends: BTreeMap<_, _> =
             listed.into_iter().filter(|id| id.kind == Kind::Archive).map(|id| (id.until, id)).collect();
@@ -45,7 +61,7 @@ impl Runs<'_> {
         if parts.last().is_none_or(|first| window.since < first.since) {
             return Ok(None);
         }
-        let (mut layers, mut bytes) = (Vec::new(), 0);
+        let (mut manifests, mut bytes) = (Vec::new(), 0);
         for ids in parts.chunks(AT_ONCE) {
             for part in self.repository.manifests(ids.to_vec()).await {
                 let part = part?;
@@ -56,9 +72,9 @@ impl Runs<'_> {
                 if MERGED_BYTES_MAX < bytes {
                     return Ok(None);
                 }
-                layers.push(TableBackupReader::new(&self.repository, &part, saved, &[]));
+                manifests.push(part);
             }
         }
-        Ok(Some(layers))
+        Ok(Some(manifests))
     }
 }

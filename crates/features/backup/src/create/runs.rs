@@ -9,6 +9,7 @@ use bytes::Bytes;
 use futures_util::future::join;
 use serde::{Deserialize, Serialize};
 use skein_model::{Pick, TableId, TxClock, Window};
+use skein_storage::rows::ScanRow;
 
 /// The target size of a run file, in bytes.
 const RUN_BYTES: usize = 4 << 20;
@@ -123,7 +124,10 @@ impl<'a> Runs<'a> {
         while let Some((key, time)) = self.state.tables[at].next.clone() {
             let versions = reader.next_versions().await?;
             let is_last = versions.is_none();
+            let is_extended =
+                |row: &ScanRow| row.info.ttl.is_some_and(|ttl| window.since < ttl.extended_at());
             let rows = versions.into_iter().flatten().map(|(row, _)| row);
+            let rows = rows.filter(|row| window.since < row.time || is_extended(row));
             let rows = Vec::from_iter(rows.filter(|row| key < row.key || key == row.key && row.time <= time));
             let next =
                 rows.last().map_or((key, time), |last| (Bytes::copy_from_slice(&last.key), last.time.prev()));

@@ -9,7 +9,7 @@ use skein_cell::{Cell, EraserResult, ErasureStep, Scan, ScanRequest, ScanWindow,
 use skein_cohort::RequestError;
 use skein_model::erasure::{ErasedHistory, Erasure};
 use skein_model::index::split_key;
-use skein_model::large::{LargeManifest, UploadId};
+use skein_model::large::{LargeManifest, UploadId, upload_began};
 use skein_model::system_tables::INDEX_STATES;
 use skein_model::{Expect, KeyRange, Pick, RowOp, Slice, TableId, TxClock, WriteOp, row_hash};
 use std::collections::{BTreeMap, BTreeSet};
@@ -125,7 +125,7 @@ impl ErasedRange<'_> {
             for version in versions {
                 let (Some(id), Some(value)) = (upload_of(&version.key), &version.value) else { continue };
                 let UploadRecord { key, .. } = codec::from_value("upload", value)?;
-                if self.keys.contains(&key) && version.time.min(TxClock((id >> 64) as u64)) <= self.time {
+                if self.keys.contains(&key) && upload_began(id, version.time) <= self.time {
                     uploads.insert(id, LargeRow::new(self.table, key)?);
                 }
             }

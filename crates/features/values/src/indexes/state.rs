@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use skein_cell::{RequestError, codec};
 use skein_model::index::Index;
 use skein_model::system_tables::{INDEX_STATES, MARKERS};
-use skein_model::{Marker, RowOp, Slice, TableConfig, TableEvent, TableId, Value, WriteOp};
+use skein_model::{KeyRange, Marker, RowOp, Slice, TableConfig, TableEvent, TableId, Value, WriteOp};
 use std::collections::BTreeMap;
 
 /// The build state of an index.
@@ -51,6 +51,26 @@ impl IndexState {
             IndexState::Building(build) => build.blocker != Blocker::None,
             IndexState::Checking(duplicates) => !duplicates.is_empty(),
             IndexState::Ready => false,
+        }
+    }
+
+    /// Removes the keys in a range, so that the build examines those rows again.
+    pub(crate) fn forget_keys(&mut self, erased: &KeyRange) {
+        match self {
+            IndexState::Building(IndexBuild { next, blocker, .. }) => {
+                // The next key is the last one with a zero byte appended.
+                if erased.contains(next) || erased.contains(&next[..next.len().saturating_sub(1)]) {
+                    next.clone_from(&erased.start);
+                }
+                if matches!(&*blocker, Blocker::TooManyElements(key) | Blocker::WrongMediaType(key) if erased.contains(key))
+                {
+                    *blocker = Blocker::None;
+                }
+            }
+            IndexState::Checking(duplicates) => {
+                duplicates.retain(|keys| !keys.iter().any(|key| erased.contains(key)))
+            }
+            IndexState::Ready => {}
         }
     }
 

@@ -119,10 +119,14 @@ pub enum BackupVerb {
         /// Also delete the backups that failed verification, and those that depend on them
         #[arg(long)]
         damaged: bool,
+        /// Instead, delete all backups before the newest full backup now, if any of them may
+        /// contain erased rows. Earlier timestamps can then no longer be restored
+        #[arg(long, conflicts_with_all = ["keep", "now"])]
+        erased: bool,
     },
     /// Show the state of scheduled backups; exit with code 1 if they are late or damaged
     Status,
-    /// Stop monitoring a backup target and clear its alerts, without deleting any files
+    /// Stop monitoring a backup target and recording erasures in it, without deleting any files
     Forget {
         /// The target, as shown by `skein backup status`
         target: String,
@@ -181,6 +185,9 @@ pub struct RestoreArgs {
     /// Restore the users even if newer backups are unreadable; revoked tokens may be valid again
     #[arg(long, conflicts_with_all = ["table", "name", "replace"])]
     pub outdated_users: bool,
+    /// If the schema and the keys under /catalog are unknown at --at, restore their earlier state
+    #[arg(long, conflicts_with_all = ["table", "name", "replace"])]
+    pub outdated_catalog: bool,
     /// Take the IDs of the new cell and of its first host from this new ticket
     #[arg(long, value_name = "FILE", conflicts_with_all = ["table", "name", "replace"])]
     pub join: Option<PathBuf>,
@@ -214,7 +221,7 @@ pub struct RestoredRange {
     /// Only the keys with this prefix
     #[arg(long)]
     pub prefix: Option<String>,
-    /// The first key to restore
+    /// The first key to restore; without --end, all later keys are restored too
     #[arg(long)]
     pub key: Option<String>,
     /// Stop before this key
@@ -227,6 +234,14 @@ impl RestoredRange {
     pub fn flags(&self) -> impl Iterator<Item = (&'static str, &str)> {
         let flags = [("prefix", &self.prefix), ("key", &self.key), ("end", &self.end)];
         flags.into_iter().filter_map(|(name, value)| Some((name, value.as_deref()?)))
+    }
+
+    /// Describes a range that `--key` or `--end` bounds, which could be mistaken for one row.
+    pub fn bounds(&self) -> Option<String> {
+        let start = self.key.as_ref().map_or("the start".to_owned(), |key| format!("{key:?}"));
+        let end = self.end.as_ref().map_or("the end".to_owned(), |end| format!("before {end:?}"));
+        let of = self.prefix.as_ref().map_or(String::new(), |prefix| format!(" of the prefix {prefix:?}"));
+        (self.key.is_some() || self.end.is_some()).then(|| format!("all keys from {start} to {end}{of}"))
     }
 
     /// The keys that all flags select, or `None` if there are none.

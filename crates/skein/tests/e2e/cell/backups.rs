@@ -162,7 +162,9 @@ fn damage_and_wrong_keys_are_named_and_never_restored() {
         ["backup", "verify", &target, "--read", "--key-file", &key],
         ["restore", &target, &dir, "--key-file", &key],
     );
-    for file in files(Path::new(&target)) {
+    // The file that identifies the target is empty, and no restore needs it.
+    for file in files(Path::new(&target)).into_iter().filter(|file| !file.parent().unwrap().ends_with("ids"))
+    {
         let (bytes, name) = (std::fs::read(&file).unwrap(), file.file_name().unwrap().to_str().unwrap());
         assert!(!bytes.windows(9).any(|it| it == b"pineapple"));
         for position in [0, 2, 13, 20, bytes.len() / 2, bytes.len() - 1] {

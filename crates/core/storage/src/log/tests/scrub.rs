@@ -38,21 +38,3 @@ fn a_scrub_removes_purged_entries_from_current_spare_and_recycled_segments() {
     assert!(!has_secret(&disk));
     assert_eq!(contents(&open(&disk.crash_losing_all())), expected);
 }
-
-#[test]
-fn a_scrub_can_carry_the_entries_of_a_group_that_never_purges_them() {
-    let disk = MemDisk::new();
-    let log = open(&disk);
-    append(&log.group(1), 1, &SECRET).unwrap();
-    append(&log.group(2), 1, b"never applied").unwrap();
-    wait(|done| log.group(1).purge(1, Bytes::from_static(b"purged"), done)).unwrap();
-    let expected = contents(&log);
-    log.begin_scrub().unwrap();
-    eventually("scrubbing", || {
-        log.carry_through_scrub(2).unwrap();
-        log.continue_scrub().unwrap()
-    });
-    assert!(!has_secret(&disk));
-    log.close();
-    assert_eq!(contents(&open(&disk)), expected);
-}

@@ -58,7 +58,10 @@ async fn bulk_deletions(
     let mut deletions = Vec::new();
     for row in view.cell()?.scan(request, view.deadline()).await?.collect().await? {
         if let Some(value) = row.value {
-            deletions.push((row.time, codec::from_value("bulk deletion", &value)?));
+            deletions.push((
+                BulkDeletion::time_of(&row.key, row.time),
+                codec::from_value("bulk deletion", &value)?,
+            ));
         }
     }
     Ok(deletions)

@@ -86,6 +86,8 @@ pub(super) struct BackupRows {
     pub(super) rows: Vec<ScanRow>,
     /// A chunk of a large value in a later part.
     pub(super) chunk: Option<SavedChunk>,
+    /// The number of rows that were left out, because the cell has erased them.
+    pub(super) erased: u64,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -268,12 +270,14 @@ impl<'a> Rewrite<'a> {
 
     /// Works for a limited time. After a transient error, the client can repeat its request.
     pub(super) async fn step(mut self, rows: Option<BackupRows>) -> HttpResult {
+        let erased = rows.as_ref().map_or(0, |part| part.erased);
         match self.advance(rows, Instant::now() + STEP).await {
             Err(problem) if matches!(problem.status.as_u16(), 503 | 504) => return Err(problem),
             Err(problem) => self.give_up(problem).await?,
             Ok(()) => {}
         }
-        self.response()
+        tracing::debug!(erased, "a restore has left out erased rows");
+        json_response(&self.body())
     }
 
     /// Works until the end.
@@ -287,15 +291,19 @@ impl<'a> Rewrite<'a> {
     }
 
     pub(super) fn response(&self) -> HttpResult {
+        json_response(&self.body())
+    }
+
+    fn body(&self) -> RewindBody {
         let Progress { goal, moment, counts, phase, .. } = &self.progress;
-        json_response(&match phase {
+        match phase {
             Phase::Done => goal.report(self.view, *moment, *counts),
             _ => RewindBody {
                 next: Some(self.progress.id()),
                 staged: counts.rows,
                 ..goal.report(self.view, *moment, Counts::default())
             },
-        })
+        }
     }
 
     /// Ends the pause and discards the staged writes. Returns false if the rewrite has committed.
@@ -511,7 +519,7 @@ impl<'a> Rewrite<'a> {
             goal.op(RangeAction::Apply { staging: *staging, fires_triggers: !goal.skips_triggers }),
             progress.hold_rows(),
             progress.hold_indexes.clone(),
-            deletion.record(goal.table),
+            deletion.record_at(goal.table, progress.commit.anchor()),
         ];
         let (id, author) = (progress.commit.clone(), self.view.present_user()?.author());
         let transaction = Transaction { id, id_from_client: true, condition: None, author, ops };

@@ -27,8 +27,9 @@ pub fn install(cell: &Cell, settings: FeatureSettings) -> Extensions {
     skein_admin::install(cell, &mut server, crate::log::RECENT.clone());
     skein_values::install(cell, &mut server);
     skein_backup::install(cell, &mut server, settings.backups);
-    skein_geo::install(cell, &mut server, Arc::new(HttpLinks::new(settings.credentials)));
-    skein_apps::install(cell, &mut server, settings.worker_bytes);
+    let links = Arc::new(HttpLinks::new(settings.credentials));
+    skein_geo::install(cell, &mut server, links.clone());
+    skein_apps::install(cell, &mut server, settings.worker_bytes).connect(links);
     skein_etcd::install(cell, &mut server, settings.etcd);
     server
 }

@@ -21,6 +21,8 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::time::Instant;
 
+/// The last part of the path at which a cell serves its changes.
+const LINK: &str = "link";
 /// How often the credentials are reloaded.
 const READ_EVERY: Duration = Duration::from_secs(1);
 /// The connect timeout used while there are other addresses to try.
@@ -91,9 +93,15 @@ impl HttpLinks {
         Ok(cell)
     }
 
-    async fn ask_any(&self, group: &str, name: &str, at: &[String], request: Bytes) -> Result<Bytes, String> {
+    async fn ask_any(
+        &self,
+        (group, route): (&str, &str),
+        name: &str,
+        at: &[String],
+        request: Bytes,
+    ) -> Result<Bytes, String> {
         let cell = self.cell(name).await?;
-        let call = Call::new(Method::POST, format!("/flock/groups/{group}/link"))
+        let call = Call::new(Method::POST, format!("/flock/groups/{group}/{route}"))
             .header("content-type", "application/octet-stream")
             .body(request)
             .slow();
@@ -106,7 +114,9 @@ impl HttpLinks {
             let Ok(address) = address(url).map_err(|why| failures.push(why)) else { continue };
             match cell.call(url, address, &call, connect_timeout).await {
                 // Another peer may be able to serve the request.
-                Ok(answer) if answer.status == StatusCode::OK && is_refusal(&answer.body) => {
+                Ok(answer)
+                    if answer.status == StatusCode::OK && route == LINK && is_refusal(&answer.body) =>
+                {
                     refusal.get_or_insert(answer.body);
                 }
                 Ok(answer) if answer.status == StatusCode::OK => {
@@ -216,10 +226,22 @@ impl Links for HttpLinks {
         member: &'a GeoMember,
         request: Bytes,
     ) -> Pin<Box<dyn Future<Output = Result<Bytes, String>> + Send + 'a>> {
-        Box::pin(self.ask_any(group, name, &member.at, request))
+        Box::pin(self.ask_any((group, LINK), name, &member.at, request))
     }
 
     fn check(&self, url: &str) -> Result<(), String> {
         address(url).map(drop)
+    }
+}
+
+impl skein_apps::CellLinks for HttpLinks {
+    fn ask<'a>(
+        &'a self,
+        group: &'a str,
+        name: &'a str,
+        member: &'a GeoMember,
+        request: Bytes,
+    ) -> Pin<Box<dyn Future<Output = Result<Bytes, String>> + Send + 'a>> {
+        Box::pin(self.ask_any((group, "events"), name, &member.at, request))
     }
 }

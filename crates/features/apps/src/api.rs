@@ -2,6 +2,7 @@
 
 mod admin;
 mod calls;
+mod forwarding;
 mod inspection;
 mod permissions;
 mod problems;
@@ -34,6 +35,7 @@ const ACCESS: Needs = Needs::OneOf(&[Access]);
 const OF_APP: Needs = Needs::User;
 
 const APP: Parameter = Parameter::path("app", "The app's name.");
+const GROUP: Parameter = Parameter::path("group", "The group's name.");
 const HANDLER: Parameter =
     Parameter::path("handler", "The name of a handler, or of an event that handlers subscribe to.");
 const KEY: Parameter = Parameter::path("key", "The row's key, percent-encoded once; encode a slash as %2F.");
@@ -92,6 +94,15 @@ fn routes() -> Vec<Route> {
             .returns(ANY, "Value")
             .label("run")
             .may_wait(),
+        Route::new(DATA, &[Post], &["/flock/groups/{group}/events"], Needs::User, |r| {
+            Box::pin(forwarding::respond(r))
+        })
+        .summary("Forward an event after a switchover (used by the other cells in the group).")
+        .parameters(&[GROUP])
+        .body(forwarding::BINARY, "Value")
+        .returns(forwarding::BINARY, "Value")
+        .label("groups")
+        .between_cells(),
         Route::new(ADMIN, &[Post], &["/admin/work/{app}"], OF_APP, |r| {
             Box::pin(work::work(r.view, r.name, r.headers, r.body))
         })
@@ -239,11 +250,13 @@ fn routes() -> Vec<Route> {
 ///
 /// Built-in workers run this executable with the `work` argument. An app gets additional workers
 /// only while the sum of all workers' memory limits stays below `worker_bytes`.
-pub fn install(cell: &Cell, server: &mut Extensions, worker_bytes: u64) {
+pub fn install(cell: &Cell, server: &mut Extensions, worker_bytes: u64) -> Apps {
     let apps = Apps::start(cell.clone(), Box::new(Machine::new("/proc/self/exe".into(), worker_bytes)));
     server.routes.extend(routes());
     server.shared.insert(apps.clone());
-    server.on_stop.push(Box::new(move || apps.stop()));
+    let stopped = apps.clone();
+    server.on_stop.push(Box::new(move || stopped.stop()));
+    apps
 }
 
 async fn call(r: Request<'_>) -> HttpResult {

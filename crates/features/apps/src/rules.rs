@@ -1,6 +1,7 @@
 //! I/O-free decision logic, error types and data formats.
 
 pub(crate) mod error;
+pub(crate) mod forwarding;
 pub(crate) mod idempotency;
 pub(crate) mod manifest;
 pub(crate) mod protocol;

@@ -14,6 +14,7 @@ mod events;
 mod expiry;
 mod failures;
 mod fetches;
+mod forwarding;
 mod idempotency;
 mod inspection;
 mod key_tables;
@@ -28,6 +29,7 @@ mod workflow;
 pub use admin::{AdminError, Upload};
 pub use calls::{CallMode, CallRequest, Called};
 pub use dead::Replayed;
+pub use forwarding::CellLinks;
 pub(crate) use inspection::{EventAction, EventFilter, EventId};
 pub(crate) use memory::charge_replies;
 
@@ -43,9 +45,11 @@ use skein_cell::{
 };
 use skein_model::access::UserNumber;
 use skein_model::apps::App;
-use skein_model::system_tables::APP_CODE;
-use skein_model::{BulkDeletion, PatchFault, Refusal, RowOp, TableId, Transaction, TxClock, WriteOp};
-use std::sync::{Arc, Weak};
+use skein_model::system_tables::{APP_CODE, RANGES};
+use skein_model::{
+    Attachment, BulkDeletion, CellVersion, PatchFault, Refusal, RowOp, TableId, Transaction, TxClock, WriteOp,
+};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
@@ -68,6 +72,8 @@ struct Runtime {
     platform: Box<dyn Platform>,
     /// The share of the request memory that all handlers use.
     memory: MemoryBudget,
+    links: OnceLock<Arc<dyn CellLinks>>,
+    backlogs: forwarding::Backlogs,
     pools: pools::Pools,
     pending_attempts: PendingAttempts,
     borrowed_workers: peers::BorrowedWorkers,
@@ -102,6 +108,8 @@ impl Apps {
             cell,
             catalog,
             platform,
+            links: OnceLock::new(),
+            backlogs: Default::default(),
             pools,
             pending_attempts,
             borrowed_workers,
@@ -268,6 +276,9 @@ impl Apps {
         deadline: Instant,
     ) -> BoxFuture<'_, Result<Result<TxClock, Option<Refusal>>, AppError>> {
         number_placeholders(&mut ops);
+        if frees_space(&ops) && self.0.catalog.borrow().has(CellVersion::V0_10) {
+            ops[0].attached.push(Attachment::Upkeep);
+        }
         let write = move |ops: Vec<RowOp>| {
             let id = self.0.cell.draw_tx_id(&ops);
             let mut transaction = Transaction { id, id_from_client: false, condition: None, author, ops };
@@ -318,6 +329,23 @@ impl Apps {
             tokio::time::sleep(Duration::from_micros(micros)).await;
         }
     }
+}
+
+/// Whether a transaction deletes an app's rows, and writes only a few small rows of the runtime,
+/// such as the record of its run. A full disk accepts it.
+fn frees_space(ops: &[RowOp]) -> bool {
+    const OWN_BYTES_MAX: usize = 16 << 10;
+    let (mut deletes, mut own_bytes) = (false, 0);
+    for op in ops.iter().filter(|op| op.op.writes()) {
+        match &op.op {
+            _ if op.table == RANGES => deletes = true,
+            WriteOp::Delete => deletes |= !op.table.is_reserved(),
+            _ if !op.table.is_reserved() => return false,
+            WriteOp::Update(value) => own_bytes += op.key.len() + value.bytes.len(),
+            _ => {}
+        }
+    }
+    deletes && (1..=OWN_BYTES_MAX).contains(&own_bytes)
 }
 
 fn value_bytes(rows: &[ScanRow]) -> usize {

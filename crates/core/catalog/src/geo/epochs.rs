@@ -80,6 +80,13 @@ impl Epochs {
         self.0.keys().any(|id| id.forced)
     }
 
+    /// The timestamp at which a cell last stopped being the writer, unless a failover has since
+    /// declared it lost.
+    pub fn handed_over_at(&self, cell: &str) -> Option<TxClock> {
+        let (id, end) = self.ancestry().find_map(|(id, epoch)| Some((id, epoch.ends.get(cell)?)))?;
+        (!id.forced).then_some(*end)
+    }
+
     /// Iterates over the current epoch and its ancestors, newest first.
     fn ancestry(&self) -> impl Iterator<Item = (&EpochId, &Epoch)> {
         std::iter::successors(self.0.last_key_value(), |(id, epoch)| {

@@ -9,6 +9,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use skein_model::apps::{Ancestry, Provenance};
 use skein_model::{TableId, Ttl, TxClock, Value};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 const KEPT_DAYS: u32 = 14;
@@ -50,7 +51,39 @@ pub(crate) fn unrecorded(transaction: Provenance, mut names: Vec<u128>) -> Prove
 pub(crate) fn ancestry_marks(transaction: Provenance) -> Option<[Provenance; 2]> {
     let Ancestry { root, digest } = transaction.ancestry?;
     let root = Provenance { id: root, ..transaction };
-    Some([derive(root, &[b"descendants"]), derive(root, &[b"ancestry", &digest.to_le_bytes()])])
+    Some([descendants_mark(root), derive(root, &[b"ancestry", &digest.to_le_bytes()])])
+}
+
+/// The number of leading bytes that a transaction's ID shares with its [`descendants_mark`], so
+/// that one scan finds both.
+pub(crate) const SHARED_WITH_MARK: usize = 11;
+
+/// The identity of the record which states that a descendant of `root` has written to a group.
+pub(crate) fn descendants_mark(root: Provenance) -> Provenance {
+    Provenance { id: root.id ^ (1 << 32), ..root }
+}
+
+/// States that a workflow's step has written to a group, or has caused events that may do so. It is
+/// stored as the output of a record.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct PathMark {
+    /// A digest of the step's name, and of the number of earlier steps with that name.
+    pub(crate) step: u64,
+    /// The operations up to the step, each with a digest of its result if that is known. Omits
+    /// those that the workflow's earlier marks have.
+    pub(crate) results: BTreeMap<u64, Option<u64>>,
+}
+
+impl PathMark {
+    /// Takes the place of a step's name in the identity of a workflow's marks.
+    pub(crate) const NAME: &str = "its path";
+    /// The number of leading bytes that the IDs of a workflow's marks share.
+    pub(crate) const SHARED_BYTES: usize = 8;
+
+    /// The ID of the mark at a position in the workflow's history.
+    pub(crate) fn id(workflow: Provenance, position: usize) -> u128 {
+        placed((workflow.id >> 64 << 64) | (u128::from(position as u32) << 32), workflow.id as u32)
+    }
 }
 
 /// The rows of a group that a transaction has read or written, as they were before it. They let a
@@ -125,7 +158,9 @@ impl IdempotencyRecord {
 skein_testkit::golden_layout!(
     golden_app_idempotency,
     skein_model::CellVersion::V0_10,
+    super::forwarding::GroupState,
     IdempotencyRecord,
+    PathMark,
     Provenance,
     SeenRows
 );

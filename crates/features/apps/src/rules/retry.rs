@@ -2,6 +2,7 @@
 
 use super::error::AppError;
 use serde::{Deserialize, Serialize};
+use skein_cell::RequestError;
 use std::time::Duration;
 
 const ATTEMPTS_MAX: u8 = 100;
@@ -118,6 +119,10 @@ impl Failure<'_> {
         let (attempts_max, at_last) = match self.location {
             // A bug may follow a successful request, so it must not start a compensation.
             Location::Step if is_deterministic && matches!(self.error, AppError::Failed(_)) => {
+                (self.policy.attempts, Decision::FailEvent)
+            }
+            // Nor must a change of the writer, in which the step would succeed.
+            Location::Step if matches!(self.error, AppError::Rows(RequestError::WrittenElsewhere { .. })) => {
                 (self.policy.attempts, Decision::FailEvent)
             }
             Location::Step => (self.policy.attempts, Decision::FailStep),

@@ -1,6 +1,7 @@
 //! The storage format of events and runs. `docs/format/` describes the layout of their rows.
 
 use super::error::AppError;
+use super::forwarding::GroupState;
 use super::idempotency::{derive, of_transaction, placed};
 use super::protocol::{clipped_to, json};
 use super::retry::RetryPolicy;
@@ -21,7 +22,8 @@ use std::time::Duration;
 
 /// The leading format byte of a postcard-encoded value. Zero, one and six denote a [`RowChange`].
 const FORMAT: u8 = 4;
-/// Replaces [`FORMAT`] for an event that is followed by its provenance. Requires cell version 0.10.
+/// Replaces [`FORMAT`] for an event that is followed by its provenance and its [`GroupState`].
+/// Requires cell version 0.10.
 const EVENT_WITH_PROVENANCE: u8 = 5;
 
 pub(crate) fn encode(value: &impl Serialize) -> Value {
@@ -141,6 +143,8 @@ pub(crate) struct Event {
     /// key.
     #[serde(skip)]
     pub(crate) provenance: Option<Provenance>,
+    #[serde(skip)]
+    pub(crate) group: GroupState,
 }
 
 /// The origin of an event. The default describes a trigger or a schedule.
@@ -247,6 +251,7 @@ impl Event {
             sender: Sender::default(),
             flow,
             provenance: None,
+            group: GroupState::default(),
         }
     }
 
@@ -269,14 +274,17 @@ impl Event {
         let Some(bytes) = value.bytes.strip_prefix(&[EVENT_WITH_PROVENANCE]) else {
             return decode(&value.bytes);
         };
-        let (event, provenance): (Event, _) = binary::decode(bytes).map_err(|_| unreadable())?;
-        Ok(Event { provenance: Some(provenance), ..event })
+        let (event, provenance, group): (Event, _, _) = binary::decode(bytes).map_err(|_| unreadable())?;
+        Ok(Event { provenance, group, ..event })
     }
 
     /// The value of the event's row, or of its dead letter.
     pub(crate) fn value(&self) -> Value {
-        let Some(provenance) = self.provenance else { return encode(self) };
-        let bytes = binary::encode_tagged(EVENT_WITH_PROVENANCE, &(self, provenance)).into();
+        if self.provenance.is_none() && self.group == GroupState::default() {
+            return encode(self);
+        }
+        let bytes =
+            binary::encode_tagged(EVENT_WITH_PROVENANCE, &(self, self.provenance, &self.group)).into();
         Value { content_type: ContentType::binary(), bytes }
     }
 

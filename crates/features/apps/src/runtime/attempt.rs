@@ -31,7 +31,7 @@ use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 
 /// The maximum length of a chain of events.
-const DEPTH_MAX: u8 = 64;
+pub(super) const DEPTH_MAX: u8 = 64;
 /// The default row limit of a scan.
 const SCAN_ROWS: usize = 1000;
 /// The size limit for prefetching. If a call reads a larger row, the next call's row is not
@@ -617,7 +617,15 @@ impl<'a> Attempt<'a> {
             false => read,
         };
         self.saw(row, (read.time, read.value.is_some()))?;
+        if read.value.is_some() {
+            self.note_if_local(row.0, &row.1);
+        }
         Ok(read.value)
+    }
+
+    /// Records that the handler has read an existing row that other cells do not have.
+    fn note_if_local(&mut self, table: TableId, key: &[u8]) {
+        self.draft.has_read_local_rows |= self.scope.state.geo.range_of(table, key).is_none();
     }
 
     fn saw(&mut self, row: &Row, seen: Seen) -> Result<(), Stop> {
@@ -682,6 +690,9 @@ impl<'a> Attempt<'a> {
         }
         for Found { key, time, value } in rows {
             refuse_large(value.as_ref())?;
+            if time.is_some() {
+                self.note_if_local(table, key);
+            }
             time.filter(|_| !is_held).map_or(Ok(()), |time| self.saw(&(table, key.clone()), (time, true)))?;
         }
         let rows = rows.iter().map(|row| Object::new().key(Some(&row.key)).value(row.value.as_ref()).end());

@@ -27,6 +27,8 @@ use tokio::time::{Instant, sleep_until};
 pub(super) const TIMERS_STARTED: &str = "the start of concurrent operations";
 pub(super) const TIMER_FIRED: &str = "a timer";
 pub(super) const CALL_ENDED: &str = "the end of a call";
+/// Precedes the name of a step's entry after a failed attempt.
+pub(super) const RETRY_OF: &str = "a retry of ";
 
 /// The maximum number of calls in one `wait`, each of which is polled.
 const CALLS_MAX: usize = 1000;
@@ -60,13 +62,18 @@ pub(super) fn entry_name(step: String, instance: Option<usize>, is_resumed: bool
         Some(earlier @ 1..) => format!("{step} #{}", earlier.saturating_add(1)),
         _ => step,
     };
-    if is_resumed { format!("a retry of {step}") } else { step }
+    if is_resumed { format!("{RETRY_OF}{step}") } else { step }
 }
 
 /// The response that tells a worker to run other operations until a step's next attempt.
 pub(super) fn suspension(step: &OpenStep, error: &AppError, retry_at: TxClock) -> Bytes {
     let response = Object::new().with("resume", &step.began).with("at", &retry_at.0);
     response.with("cause", &clipped_to(200, error.to_string())).end()
+}
+
+/// Whether an entry holds a [`suspension`].
+pub(super) fn is_suspension(entry: &Step) -> bool {
+    entry.response.starts_with(br#"{"resume":"#)
 }
 
 /// Whether overlapping operations must run one at a time at this position, because a peer before
@@ -78,9 +85,7 @@ pub(super) fn is_sequential(history: &[Step], position: usize, state: &CatalogSt
 
 /// The number of entries that count towards the limit of steps.
 pub(super) fn count_steps(history: &[Step]) -> usize {
-    let is_step = |it: &&Step| {
-        it.name != TIMERS_STARTED && it.name != CALL_ENDED && !it.response.starts_with(br#"{"resume":"#)
-    };
+    let is_step = |it: &&Step| it.name != TIMERS_STARTED && it.name != CALL_ENDED && !is_suspension(it);
     history.iter().filter(is_step).count()
 }
 
@@ -128,6 +133,20 @@ fn name_ended_call(event: &mut Event, position: usize) {
     let (name, has_failed) = (CALL_ENDED.to_owned(), replies.is_none());
     event.flow.steps.push(Step { name, time: result.time, response: response.end(), has_failed: false });
     event.flow.steps.extend(has_failed.then_some(result));
+}
+
+/// For an entry that [`name_ended_call`] wrote, the call's position and the rest of the response.
+pub(super) fn ended_call(entry: &Step) -> Option<(usize, &[u8])> {
+    let fields = entry.response.strip_prefix(br#"{"call":"#).filter(|_| entry.name == CALL_ENDED)?;
+    let (position, rest) = fields.split_at(fields.iter().position(|byte| *byte == b',')?);
+    Some((str::from_utf8(position).ok()?.parse().ok()?, rest))
+}
+
+/// The runs of the started calls whose ends are not in the history.
+pub(super) fn unfinished_calls(history: &[Step]) -> Vec<RunId> {
+    let ended = Vec::from_iter(history.iter().filter_map(|entry| Some(ended_call(entry)?.0)));
+    let positions = (0..history.len()).filter(|position| !ended.contains(position));
+    positions.filter_map(|position| Some(pending_call(history, position)?.run)).collect()
 }
 
 impl Apps {

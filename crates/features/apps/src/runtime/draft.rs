@@ -61,6 +61,8 @@ pub(super) struct Draft {
     pub(super) absent_values: BTreeMap<(TableId, Index), BTreeMap<IndexKey, TxClock>>,
     /// The number of rows in `reads` that scans have returned.
     pub(super) scanned: usize,
+    /// Whether a read has found a row that is not replicated.
+    pub(super) has_read_local_rows: bool,
     /// The memory of large transactions, which must stay reserved until the commit ends.
     pub(super) memory: Vec<Reservation>,
 }

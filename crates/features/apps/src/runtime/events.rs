@@ -255,6 +255,13 @@ impl Apps {
         if let Some(handled) = self.hold_back(&owner, &mut stored).await? {
             return Ok(handled);
         }
+        if let Some(destination) = stored.event.group.destination.clone() {
+            drop(held);
+            return Box::pin(self.follow_forwarded(&owner, stored, destination)).await;
+        }
+        if self.awaits_former_writer(&owner, &stored).await {
+            return Ok(Handled::Later(later(self.now(), YIELD)));
+        }
         if stored.event.flow.awaits.is_some() {
             drop(held);
             carried.has_waited = true;
@@ -262,6 +269,7 @@ impl Apps {
         }
         let (nothing, mut began) = (Draft::default(), Instant::now());
         let (mut position, mut cause) = (None::<Position>, Cause::default());
+        let mut has_read_local_rows = false;
         let ran = async {
             self.check_caller(stored.event.sender.caller.as_ref()).await?;
             let mut scope = self.scope_of(&owner, &stored.event)?;
@@ -301,6 +309,7 @@ impl Apps {
             if matches!(ran, Ok(None | Some(Handled::Gone))) && !carried.fetches.is_empty() {
                 self.0.stats.log(self, &owner.app.name, &owner.name, carried.fetches.abandon());
             }
+            has_read_local_rows = attempt.draft.has_read_local_rows;
             carried.has_only_read = ran.is_err() || !attempt.draft.has_effects();
             match ran {
                 Ok(Some(handled)) => Ok(Ok(handled)),
@@ -342,7 +351,7 @@ impl Apps {
                 Err(stop) => Err(stop),
             }
         };
-        let error = match ran.await {
+        let mut error = match ran.await {
             Ok(Ok(handled)) => return Ok(handled),
             Ok(Err(pool)) => {
                 // Release the in-memory copy of the event while waiting for a worker, and read it
@@ -363,6 +372,17 @@ impl Apps {
         };
         if let Some(step) = position.as_ref().and_then(|it| it.open.as_ref()) {
             carried.fetches.forget(&step.id);
+        }
+        if let AppError::Rows(RequestError::WrittenElsewhere { group, writer }) = error.clone() {
+            let to = (&group[..], &writer[..]);
+            match Box::pin(self.begin_forwarding(&owner, &mut stored, to, has_read_local_rows)).await {
+                Ok(Some(handled)) => return Ok(handled),
+                Ok(None) => {}
+                Err(Stop::Error(AppError::Invalid(why))) => {
+                    error = AppError::Failed(format!("the event cannot move to the writer {writer}: {why}"));
+                }
+                Err(stop) => return Err(stop),
+            }
         }
         let handled = self.fail_event(&owner, &mut stored, &error, cause, position).await?;
         self.0.stats.ended(self, &owner.app, &owner.name, began.elapsed(), Some(&error));
@@ -453,7 +473,12 @@ impl Apps {
             let Some(stored) = self.read_event(*key, written).await? else { continue };
             let is_small =
                 matches!(&stored.event.input, Input::Change(it) if it.value != ChangedValue::Large);
-            if !is_small || stored.event.attempts != 0 || stored.event.flow.version.is_some() {
+            let Event { attempts, flow, group, .. } = &stored.event;
+            let is_forwarded = group.was_forwarded || group.destination.is_some();
+            if !is_small || *attempts != 0 || flow.version.is_some() || is_forwarded {
+                return Ok(false);
+            }
+            if self.awaits_former_writer(&owner, &stored).await {
                 return Ok(false);
             }
             let found = self.event_precedents(&owner, &stored.event, ("", 0)).await?;
@@ -612,7 +637,7 @@ impl Apps {
             },
         );
         let deadline = step_deadline() + COMMIT_TIME_PER_ROW * ops.len() as u32;
-        match (self.commit(ops, author, deadline).await?, &event.place) {
+        match (self.commit_in_group(ops, author, deadline).await?, &event.place) {
             (Ok(time), place) => {
                 place.iter().for_each(|place| self.0.watchers.notify(place.run));
                 (stored.time, stored.read_time, stored.event) = (time, time, event);

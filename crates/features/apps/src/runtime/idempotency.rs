@@ -4,27 +4,34 @@
 //! rows are not replicated, and a restore takes them back in time, whereas the rows of a
 //! replication group return from the other cells. The records travel with the latter.
 
+mod paths;
+
 use super::attempt::{Stop, failed};
 use super::draft::{Draft, Emitted, Row};
 use super::events::{Owner, StoredEvent};
 use super::runs::slice_of;
 use super::{Apps, step_deadline, with_prefix};
 use crate::rules::error::AppError;
+use crate::rules::forwarding::RETRY_BY_ID;
 use crate::rules::idempotency::{
-    IdempotencyRecord, KEPT, Output, RELIABLE_FOR, RecordedEvent, SeenRows, ancestry_marks, derive,
-    of_transaction, unrecorded,
+    IdempotencyRecord, KEPT, Output, RELIABLE_FOR, RecordedEvent, SHARED_WITH_MARK, SeenRows, ancestry_marks,
+    derive, descendants_mark, of_transaction, unrecorded,
 };
 use crate::rules::manifest::Listener;
 use crate::rules::rows::{Event, Input, Sender, decode, encode, later, number_of, unreadable};
 use bytes::Bytes;
+use futures_util::future::{try_join, try_join_all};
 use skein_catalog::CatalogState;
 use skein_catalog::geo::group::{GeoGroup, GeoRange};
 use skein_catalog::geo::state::Admission;
-use skein_cell::ScanRequest;
+use skein_cell::{RequestError, ScanRequest};
+use skein_model::access::UserNumber;
 use skein_model::apps::{Provenance, RecordKey};
 use skein_model::limits::VALUE_BYTES_MAX;
 use skein_model::system_tables::{IDEMPOTENCY_RECORDS, RANGES};
-use skein_model::{Attachment, CellVersion, KeyRange, RangeOp, RowOp, TableId, Value, WriteOp};
+use skein_model::{
+    Attachment, CellVersion, Expect, KeyRange, RangeOp, Refusal, RowOp, TableId, TxClock, Value, WriteOp,
+};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -34,9 +41,12 @@ use tokio::time::{Instant, timeout_at};
 const RECORD_BYTES_MAX: usize = 1 << 20;
 /// How long a transaction waits for this cell to become the writer of its rows.
 const OPENS_WITHIN: Duration = Duration::from_secs(2);
+/// The number of concurrent lookups for one transaction.
+const READS_AT_ONCE: usize = 16;
 
 /// A record of an earlier execution.
 struct Found {
+    id: u128,
     record: IdempotencyRecord,
     /// The ID of the record's range, if that range has a single writer.
     exclusive_range: Option<u64>,
@@ -47,7 +57,52 @@ struct Found {
     is_from_other_history: bool,
     /// Whether this cell wrote the record before the backup from which it was restored.
     is_from_backup: bool,
+    /// Whether this cell has committed the whole transaction, and has not lost any part of it.
+    is_intact: bool,
     key: Bytes,
+}
+
+impl Found {
+    /// Whether the record is from a history that this cell does not continue.
+    fn is_lost(&self) -> bool {
+        self.is_from_other_history && !self.is_from_backup && !self.is_foreign
+    }
+}
+
+/// The [marks](ancestry_marks) of one ancestry.
+struct AncestryMarks {
+    of_root: Provenance,
+    of_digest: Provenance,
+    /// The existing marks for the digest.
+    same: Vec<Found>,
+    /// Whether a descendant of the root has written to a group in a lost history.
+    has_lost_writes: bool,
+}
+
+impl AncestryMarks {
+    /// Fails if the ancestors have run before, and have then caused other events.
+    fn check(&self) -> Result<(), AppError> {
+        match self.has_lost_writes && !self.same.iter().any(|it| it.is_from_other_history) {
+            true => Err(acted_differently("the cause of this event")),
+            false => Ok(()),
+        }
+    }
+
+    /// The marks to write. The root's mark is renewed with each new digest, unless that would hide
+    /// a lost write.
+    fn missing_in(&self, group: &GeoGroup) -> impl Iterator<Item = Provenance> + use<> {
+        let is_new = self.same.iter().all(|it| it.record.group != group.name);
+        let renews_root = is_new && !self.has_lost_writes;
+        [is_new.then_some(self.of_digest), renews_root.then_some(self.of_root)].into_iter().flatten()
+    }
+}
+
+fn acted_differently(what: &str) -> AppError {
+    AppError::Invalid(format!(
+        "{what} has run before a restore or a failover, and may then have emitted other events, which have \
+         written to a replication group; if it is still needed, {RETRY_BY_ID}, or the call \
+         with a new ID"
+    ))
 }
 
 /// The earlier executions of one transaction.
@@ -59,9 +114,27 @@ pub(super) struct Precedents {
     found: Vec<Found>,
     /// What the handler must see to repeat the effects that a record lacks, if that is known.
     seen_rows: Option<SeenRows>,
+    /// The versions of the rows that the lookup has seen, including those that do not count.
+    versions: BTreeMap<Bytes, TxClock>,
+    /// Whether an execution without a record has caused events that have written to a group.
+    has_lost_descendants: bool,
+    /// Whether the event's ancestry belongs to the cell that has forwarded the event, which has
+    /// checked it.
+    was_forwarded: bool,
 }
 
 impl Precedents {
+    /// For a transaction that has not run before.
+    fn none(transaction: Provenance, state: Arc<CatalogState>) -> Precedents {
+        let (found, seen_rows, versions, has_lost_descendants, was_forwarded) = Default::default();
+        Precedents { transaction, state, found, seen_rows, versions, has_lost_descendants, was_forwarded }
+    }
+
+    /// Whether another copy of the event has taken effect in this cell, so nothing is left to do.
+    fn is_duplicate(&self) -> bool {
+        self.found.iter().any(|it| it.is_intact)
+    }
+
     /// The record of an earlier execution, if there was one.
     pub(super) fn record(&self) -> Option<&IdempotencyRecord> {
         self.found.iter().find(|it| !it.is_foreign).map(|it| &it.record)
@@ -75,12 +148,16 @@ impl Precedents {
     /// Whether the record replaces the handler. Otherwise the handler runs, to repeat the effects
     /// that the restore has undone, unless it cannot or has just failed to do so (`has_failed`).
     pub(super) fn replace_handler(&self, has_failed: bool) -> bool {
-        self.record().is_some_and(|record| has_failed || record.is_complete()) || self.lacks_rows()
+        self.record().is_some_and(|record| has_failed || record.is_complete())
+            || self.lacks_rows()
+            || self.is_duplicate()
     }
 
     /// Whether effects stay undone, because the rows that the handler saw are not known.
     pub(super) fn lacks_rows(&self) -> bool {
-        self.record().is_some_and(|record| !record.is_complete()) && self.seen_rows.is_none()
+        self.record().is_some_and(|record| !record.is_complete())
+            && self.seen_rows.is_none()
+            && !self.is_duplicate()
     }
 
     /// The draft with which the handler starts. In a second execution, it hides what the first has
@@ -110,13 +187,18 @@ impl Precedents {
         self.state.apps.triggers.iter().any(|it| it.table == row.0) && self.range_of(row).is_none()
     }
 
+    /// Whether a draft causes events that a restore could make it cause again.
+    fn causes_events(&self, draft: &Draft) -> bool {
+        !draft.emits.is_empty() || draft.writes.keys().any(|row| self.fires_again(row))
+    }
+
     /// Whether the changes in a trigger's batch may share this draft. After a restore they run one
     /// by one, so they can share only what a record replaces, or what never reaches a group.
     pub(super) fn may_share(&self, draft: &Draft) -> bool {
         let groups = draft.writes.keys().map(|row| self.range_of(row).map(|(group, _)| &group.name));
         match Vec::from_iter(BTreeSet::from_iter(groups))[..] {
             [Some(_)] => true,
-            [] | [None] => draft.emits.is_empty() && !draft.writes.keys().any(|row| self.fires_again(row)),
+            [] | [None] => !self.causes_events(draft),
             _ => false,
         }
     }
@@ -148,11 +230,14 @@ impl Precedents {
         ranges.into_values().collect()
     }
 
-    /// The operation that stores a value under this ID, and replicates it as part of a range.
+    /// The operation that stores a value under this ID, and replicates it as part of a range. Of
+    /// two copies of an event that run at once, only one can store the transaction's own record.
     fn store(&self, id: u128, range: &GeoRange, value: Value) -> RowOp {
         let (site, share) = (self.state.home().site, &range.share);
-        let key = RecordKey { id, site, table: share.table, key: &share.keys.start };
-        RowOp { ttl: Some(KEPT), ..RowOp::new(IDEMPOTENCY_RECORDS, key.encode(), WriteOp::Update(value)) }
+        let key = RecordKey { id, site, table: share.table, key: &share.keys.start }.encode();
+        let is_guarded = id == self.transaction.id && range.epochs.is_some();
+        let expect = Vec::from_iter(is_guarded.then(|| Expect::unchanged(self.versions.get(&key).copied())));
+        RowOp { ttl: Some(KEPT), expect, ..RowOp::new(IDEMPOTENCY_RECORDS, key, WriteOp::Update(value)) }
     }
 
     /// The recorded events. Those for a handler that this cell lacks are dropped, like the events
@@ -192,6 +277,12 @@ fn recorded(Emitted { to, key, due, data, sender, .. }: &Emitted) -> RecordedEve
     }
 }
 
+/// A transaction as the cause of events. Those of a forwarded event begin a new ancestry, because
+/// the marks of the old one are from another cell's history.
+pub(super) fn as_cause(transaction: Provenance, was_forwarded: bool) -> Provenance {
+    Provenance { ancestry: transaction.ancestry.filter(|_| !was_forwarded), ..transaction }
+}
+
 /// Gives a transaction's events their provenance. An event is identified by its handler and its
 /// key, or by its data if it has no key, because a second execution may emit only some of them.
 ///
@@ -220,15 +311,20 @@ fn has_groups(state: &CatalogState) -> bool {
 
 /// Whether an event can have run before the cell was restored or rolled back, or in another cell.
 fn may_be_repeated(event: &Event, state: &CatalogState) -> bool {
-    if event.provenance.is_some() || !matches!(event.input, Input::Change(_)) {
-        return true;
-    }
+    event.provenance.is_some()
+        || event.group.was_forwarded
+        || !matches!(event.input, Input::Change(_))
+        || has_gone_back_since(state, event.time)
+}
+
+/// Whether the cell may have been restored or rolled back after this timestamp.
+fn has_gone_back_since(state: &CatalogState, time: TxClock) -> bool {
     // A recovery from a rollback restarts the origin index.
     let is_recovered_since = |group: &Arc<GeoGroup>| {
-        let is_later = |range: &GeoRange| range.indexed_after.is_none_or(|after| event.time <= after);
+        let is_later = |range: &GeoRange| range.indexed_after.is_none_or(|after| time <= after);
         group.rollback.is_some() || group.ranges.iter().any(is_later)
     };
-    state.backups.restored.as_ref().is_some_and(|restored| event.time <= restored.start)
+    state.backups.restored.as_ref().is_some_and(|restored| time <= restored.start)
         || state.geo.groups.values().any(is_recovered_since)
 }
 
@@ -270,10 +366,13 @@ impl Apps {
             return Ok(None);
         }
         let (transaction, state) = (event.transaction((&owner.app.name, &owner.name), step), self.state());
-        match may_be_repeated(event, &state) {
-            true => self.precedents(transaction, step_deadline()).await.map(Some),
-            false => Ok(Some(Precedents { transaction, state, found: Vec::new(), seen_rows: None })),
-        }
+        let mut precedents = match may_be_repeated(event, &state) {
+            true => self.precedents(transaction, step_deadline()).await?,
+            false => Precedents::none(transaction, state),
+        };
+        precedents.has_lost_descendants &= !event.group.is_approved(&precedents.state);
+        precedents.was_forwarded = event.group.was_forwarded;
+        Ok(Some(precedents))
     }
 
     /// Looks for earlier executions of a call. It has the identity of its event if it is queued.
@@ -288,7 +387,12 @@ impl Apps {
 
     async fn precedents(&self, transaction: Provenance, deadline: Instant) -> Result<Precedents, AppError> {
         let state = self.state();
-        let found = self.find_records(&state, transaction, deadline).await?;
+        let (mut found, versions) =
+            self.find_records(&state, transaction, SHARED_WITH_MARK, deadline).await?;
+        let has_lost_writes =
+            found.iter().any(|it| it.id == descendants_mark(transaction).id && it.is_lost());
+        found.retain(|it| it.id == transaction.id);
+        let has_lost_descendants = has_lost_writes && found.is_empty();
         let mut seen_rows = Some(SeenRows::default());
         for Found { key, .. } in found.iter().filter(|it| !it.is_foreign && !it.record.is_complete()) {
             let key = RecordKey::of(IDEMPOTENCY_RECORDS, key).ok_or_else(unreadable)?;
@@ -298,20 +402,33 @@ impl Apps {
                 _ => seen_rows = None,
             }
         }
-        Ok(Precedents { transaction, state, found, seen_rows })
+        Ok(Precedents {
+            found,
+            seen_rows,
+            versions,
+            has_lost_descendants,
+            ..Precedents::none(transaction, state)
+        })
     }
 
+    /// The valid records whose IDs share their first bytes and their hash with a transaction's, and
+    /// the versions of all such rows.
     async fn find_records(
         &self,
         state: &CatalogState,
         transaction: Provenance,
+        shared_bytes: usize,
         deadline: Instant,
-    ) -> Result<Vec<Found>, AppError> {
-        let mut found = Vec::new();
-        let request = with_prefix(IDEMPOTENCY_RECORDS, &transaction.id.to_be_bytes());
+    ) -> Result<(Vec<Found>, BTreeMap<Bytes, TxClock>), AppError> {
+        let (mut found, mut versions) = (Vec::new(), BTreeMap::new());
+        let request = with_prefix(IDEMPOTENCY_RECORDS, &transaction.id.to_be_bytes()[..shared_bytes]);
         let request = ScanRequest { slice: slice_of(transaction.id as u32), ..request };
         for row in self.scan(request, (usize::MAX, 4 * VALUE_BYTES_MAX), deadline).await?.0 {
-            let Some(value) = &row.value else { continue };
+            let id = RecordKey::of(IDEMPOTENCY_RECORDS, &row.key).ok_or_else(unreadable)?.id;
+            let Some(value) = row.value.as_ref().filter(|_| id as u32 == transaction.id as u32) else {
+                continue;
+            };
+            versions.insert(row.key.clone(), row.time);
             let record: IdempotencyRecord = decode(&value.bytes)?;
             let (place, origin) = (
                 state.geo.range_of(IDEMPOTENCY_RECORDS, &row.key),
@@ -321,20 +438,25 @@ impl Apps {
             let is_divergent =
                 place.is_some_and(|(group, range)| group.is_divergent(&range.divergent_spans(), origin));
             if record.is_for(transaction) && !is_divergent {
+                let is_from_other_history = origin.site != state.home().site
+                    || place.is_none_or(|(_, range)| range.indexed_after.is_none_or(|it| row.time <= it));
+                // The rows that a rolled-back cell fetches have later timestamps than their origins.
+                let is_local = origin.time == row.time;
                 found.push(Found {
+                    id,
                     exclusive_range: place.and_then(|(_, range)| range.epochs.as_ref().map(|_| range.id)),
                     is_foreign: transaction.is_in_every_cell
                         && place.is_some_and(|(group, _)| group.me != record.cell),
-                    is_from_other_history: origin.site != state.home().site
-                        || place.is_none_or(|(_, range)| range.indexed_after.is_none_or(|it| row.time <= it)),
-                    is_from_backup: origin.time == row.time
+                    is_from_other_history,
+                    is_intact: is_local && !is_from_other_history,
+                    is_from_backup: is_local
                         && state.backups.restored.as_ref().is_some_and(|restored| row.time <= restored.at),
                     key: row.key.clone(),
                     record,
                 });
             }
         }
-        Ok(found)
+        Ok((found, versions))
     }
 
     /// Prepares a draft for its commit. What an earlier execution has done replaces what this one
@@ -360,13 +482,18 @@ impl Apps {
                 draft.emits = precedents.emitted(events);
             }
         }
-        if !precedents.is_empty() && !draft.has_effects() {
+        if precedents.is_duplicate() || !precedents.is_empty() && !draft.has_effects() {
             *draft = Draft::default();
         }
         self.check_writable(state, draft, deadline).await?;
         let (mut records, mut lists_events) =
             (Vec::new(), precedents.record().is_some_and(|it| it.events.is_some()));
-        for (group, range, writes) in precedents.written_groups(draft) {
+        let groups = precedents.written_groups(draft);
+        let ancestries = match groups.is_empty() {
+            true => Vec::new(),
+            false => self.check_ancestries(precedents, others, deadline).await?,
+        };
+        for (group, range, writes) in groups {
             let mut record = IdempotencyRecord {
                 has_other_writes: writes < draft.writes.len() || !precedents.is_empty(),
                 output: output.clone(),
@@ -384,17 +511,16 @@ impl Apps {
                 let seen = self.seen_rows(precedents, group, draft, deadline).await?;
                 values.extend(seen.map(|seen| (SeenRows::id(*transaction), encode(&seen))));
             }
-            let mut blank = Vec::from_iter(others.iter().map(|it| it.transaction));
-            for Precedents { transaction, .. } in [precedents].into_iter().chain(others) {
-                blank.extend(self.check_ancestry(state, *transaction, group, deadline).await?);
-            }
-            values.extend(blank.into_iter().map(|it| (it.id, encode(&blank_record(it, group)))));
+            let marks = ancestries.iter().flat_map(|it| it.missing_in(group));
+            let blank = others.iter().map(|it| it.transaction).chain(marks);
+            values.extend(blank.map(|it| (it.id, encode(&blank_record(it, group)))));
             records.extend(values.into_iter().map(|(id, value)| precedents.store(id, range, value)));
         }
-        trace_events(*transaction, &mut draft.emits, lists_events);
+        let source = as_cause(*transaction, precedents.was_forwarded);
+        trace_events(source, &mut draft.emits, lists_events);
         let firing = Vec::from_iter(draft.writes.iter_mut().filter(|(row, _)| precedents.fires_again(row)));
         let names = firing.iter().map(|((table, key), _)| number_of(&[&table.0.to_le_bytes(), key]));
-        let cause = unrecorded(*transaction, names.collect());
+        let cause = unrecorded(source, names.collect());
         firing.into_iter().for_each(|(_, op)| op.attached.push(Attachment::CausedBy(Box::new(cause))));
         records.into_iter().for_each(|op| draft.write(op));
         Ok(())
@@ -410,48 +536,92 @@ impl Apps {
     ) -> Result<Option<SeenRows>, AppError> {
         let is_in_group = |row: &&Row| precedents.range_of(row).is_some_and(|(it, _)| it.name == group.name);
         let rows = BTreeSet::from_iter(draft.reads.keys().chain(draft.writes.keys()).filter(is_in_group));
-        let (mut seen, mut bytes) = (SeenRows::default(), 0);
-        for (table, key) in rows {
-            if *table == RANGES {
-                return Ok(None);
-            }
+        if rows.iter().any(|(table, _)| *table == RANGES) {
+            return Ok(None);
+        }
+        let (rows, mut seen, mut bytes) = (Vec::from_iter(rows), SeenRows::default(), 0);
+        for rows in rows.chunks(READS_AT_ONCE) {
             // The commit fails if a row that the handler has read differs from this.
-            let value = self.read(*table, key.clone(), None, deadline).await?.value;
-            bytes += key.len() + value.as_ref().map_or(0, |value| value.bytes.len());
-            if RECORD_BYTES_MAX < bytes || value.as_ref().and_then(Value::large_size).is_some() {
-                return Ok(None);
+            let reads = Vec::from_iter(
+                rows.iter().map(|(table, key)| self.read(*table, key.clone(), None, deadline)),
+            );
+            let reads = try_join_all(reads).await?;
+            for ((table, key), read) in rows.iter().zip(reads) {
+                bytes += key.len() + read.value.as_ref().map_or(0, |value| value.bytes.len());
+                if RECORD_BYTES_MAX < bytes || read.value.as_ref().and_then(Value::large_size).is_some() {
+                    return Ok(None);
+                }
+                seen.0.push((*table, key.clone(), read.value));
             }
-            seen.0.push((*table, key.clone(), value));
         }
         Ok(Some(seen))
     }
 
-    /// Rejects a write to a group if the transaction's ancestors have run before and caused other
-    /// events, of which one has written to a group. Returns the marks to write.
-    async fn check_ancestry(
+    /// Rejects a write to a group if a transaction or its ancestors have run before and caused
+    /// other events, of which one has written to a group. Returns the marks of each ancestry.
+    async fn check_ancestries(
+        &self,
+        first: &Precedents,
+        others: &[Precedents],
+        deadline: Instant,
+    ) -> Result<Vec<AncestryMarks>, AppError> {
+        let mut distinct = BTreeMap::new();
+        for precedents in [first].into_iter().chain(others) {
+            if precedents.has_lost_descendants {
+                return Err(acted_differently("this handler"));
+            }
+            distinct.extend(ancestry_marks(precedents.transaction).map(|marks| (marks[1].id, marks)));
+        }
+        let (distinct, mut ancestries) = (Vec::from_iter(distinct.into_values()), Vec::new());
+        for chunk in distinct.chunks(READS_AT_ONCE) {
+            let reads =
+                Vec::from_iter(chunk.iter().map(|marks| self.read_ancestry(&first.state, *marks, deadline)));
+            ancestries.extend(try_join_all(reads).await?);
+        }
+        if !first.was_forwarded {
+            ancestries.iter().try_for_each(AncestryMarks::check)?;
+        }
+        Ok(ancestries)
+    }
+
+    async fn read_ancestry(
+        &self,
+        state: &CatalogState,
+        [of_root, of_digest]: [Provenance; 2],
+        deadline: Instant,
+    ) -> Result<AncestryMarks, AppError> {
+        let find = |mark| self.find_records(state, mark, size_of::<u128>(), deadline);
+        let ((any, _), (mut same, _)) = try_join(find(of_root), find(of_digest)).await?;
+        same.retain(|it| !it.is_foreign);
+        Ok(AncestryMarks { of_root, of_digest, same, has_lost_writes: any.iter().any(Found::is_lost) })
+    }
+
+    /// Makes the check that the new writer omits, to which all of this cell's marks look lost.
+    pub(super) async fn check_ancestry_before_forwarding(
         &self,
         state: &CatalogState,
         transaction: Provenance,
-        group: &GeoGroup,
-        deadline: Instant,
-    ) -> Result<Vec<Provenance>, AppError> {
-        let Some([of_root, of_digest]) = ancestry_marks(transaction) else { return Ok(Vec::new()) };
-        let mut same = self.find_records(state, of_digest, deadline).await?;
-        let mut any = self.find_records(state, of_root, deadline).await?;
-        [&mut same, &mut any].into_iter().for_each(|found| found.retain(|it| !it.is_foreign));
-        let is_lost = |it: &Found| it.is_from_other_history && !it.is_from_backup;
-        let has_lost_writes = any.iter().any(is_lost);
-        if has_lost_writes && !same.iter().any(|it| it.is_from_other_history) {
-            return Err(AppError::Invalid(format!(
-                "the cause of this event has run before a restore or a failover, and may then have emitted other \
-                 events, which have written to group {}; retry the dead letter by its ID if it is still needed",
-                group.name
-            )));
+    ) -> Result<(), AppError> {
+        match ancestry_marks(transaction).filter(|_| has_gone_back_since(state, transaction.began)) {
+            Some(marks) => self.read_ancestry(state, marks, step_deadline()).await?.check(),
+            None => Ok(()),
         }
-        // The root's mark is renewed with each new digest, unless that would hide a lost write.
-        let is_new = same.iter().all(|it| it.record.group != group.name);
-        let marks = [is_new.then_some(of_digest), (is_new && !has_lost_writes).then_some(of_root)];
-        Ok(marks.into_iter().flatten().collect())
+    }
+
+    /// Like [`Apps::commit`], for operations that were checked against the writers of the groups.
+    /// If a writer has changed since, the next attempt finds out which of them this concerns.
+    pub(super) async fn commit_in_group(
+        &self,
+        ops: Vec<RowOp>,
+        author: Option<UserNumber>,
+        deadline: Instant,
+    ) -> Result<Result<TxClock, Option<Refusal>>, AppError> {
+        match self.commit(ops, author, deadline).await {
+            Err(AppError::Rows(RequestError::WrittenElsewhere { .. })) if self.keeps_records() => {
+                Ok(Err(None))
+            }
+            committed => committed,
+        }
     }
 
     /// Rejects the deletion of a range if records could not make it take effect once.

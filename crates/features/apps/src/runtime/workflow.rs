@@ -7,7 +7,7 @@ use super::concurrency::{self, CALL_ENDED, Overlap, TIMER_FIRED, TIMERS_STARTED}
 use super::draft::{Draft, Emitted};
 use super::events::{EventOutcome, Owner, StoredEvent, time_allowed};
 use super::fetches::{Fetches, replay_after_response};
-use super::idempotency::{Precedents, trace_events};
+use super::idempotency::{Precedents, as_cause, trace_events};
 use super::{Apps, step_deadline};
 use crate::rules::error::AppError;
 use crate::rules::idempotency::Output;
@@ -93,6 +93,25 @@ impl Apps {
     /// Runs a workflow until it finishes or must wait. Returns `None` if it has finished, in which
     /// case the caller commits the result.
     pub(super) async fn run_workflow(
+        &self,
+        owner: &Owner,
+        attempt: &mut Attempt<'_>,
+        (lease, call): (Lease, Call),
+        position: &mut Position,
+        stored: &mut StoredEvent,
+        fetches: &mut Fetches,
+    ) -> Result<Option<Handled>, Stop> {
+        let ran = self.replay_and_continue(owner, attempt, (lease, call), position, stored, fetches).await;
+        let is_rejected =
+            position.open.is_none() && matches!(ran, Err(Stop::Error(AppError::Refused { .. })));
+        if is_rejected || matches!(ran, Ok(None)) {
+            let has_replies = !attempt.replies.is_empty() || !stored.event.flow.replies.is_empty();
+            Box::pin(self.check_end_of_path(owner, &stored.event, has_replies || is_rejected)).await?;
+        }
+        ran
+    }
+
+    async fn replay_and_continue(
         &self,
         owner: &Owner,
         attempt: &mut Attempt<'_>,
@@ -232,11 +251,8 @@ impl Apps {
         };
         // Whether an idempotency record has supplied the step's result.
         let mut is_recorded = false;
-        let version = event.flow.version.get_or_insert_with(|| {
-            let mut version = AppVersion::clone(&attempt.scope.version);
-            version.manifest.handlers.retain(|name, _| *name == owner.name);
-            version.into()
-        });
+        let version =
+            event.flow.version.get_or_insert_with(|| pinned_version(&attempt.scope.version, &owner.name));
         let (mut response, mut has_called) = (NOTHING, false);
         match question {
             FlowQuestion::Step(..)
@@ -321,7 +337,8 @@ impl Apps {
                     .collect();
                 if self.keeps_records() {
                     let step = (&name[..], event.steps_named(&name, position.passed));
-                    trace_events(event.transaction((&owner.app.name, &owner.name), step), &mut emits, false);
+                    let call = event.transaction((&owner.app.name, &owner.name), step);
+                    trace_events(as_cause(call, event.group.was_forwarded), &mut emits, false);
                 }
                 self.assign_lanes(&mut emits).await?;
                 self.0.stats.emitted(&owner.app, &owner.name, &emits);
@@ -341,6 +358,11 @@ impl Apps {
                 (ops, event.place) = (event.end((&owner.app.name, &owner.name), &Ok(replies)), None);
                 event.flow.steps.push(finished(name, NOTHING));
             }
+        }
+        // The events of a recorded step come from its record.
+        let has_new_events = !attempt.draft.emits.is_empty() && !is_recorded;
+        if !ops.is_empty() || !attempt.draft.writes.is_empty() || has_new_events {
+            Box::pin(self.follow_path(owner, event, &mut attempt.draft, has_called)).await?;
         }
         event.advance();
         event.flow.has_effects |= has_fetched || has_called || is_recorded || attempt.draft.has_effects();
@@ -427,6 +449,13 @@ async fn pause(
     attempt.draft = Draft::default();
     attempt.replies.truncate(step.first_reply - event.flow.replies.len());
     Ok(Next::Response(NOTHING))
+}
+
+/// The copy of an app's version that a workflow keeps.
+pub(super) fn pinned_version(version: &AppVersion, handler: &str) -> Arc<AppVersion> {
+    let mut version = version.clone();
+    version.manifest.handlers.retain(|name, _| name == handler);
+    version.into()
 }
 
 fn step_name(name: &str) -> String {

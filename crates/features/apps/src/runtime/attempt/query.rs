@@ -1,6 +1,6 @@
 //! Index queries within a handler's transaction, merged with its buffered writes.
 
-use super::ranges::through;
+use super::ranges::{order_of, through};
 use super::{Attempt, Found, Stop, failed, rows_wanted, too_large};
 use crate::rules::error::AppError;
 use crate::rules::protocol::QueryRequest;
@@ -10,7 +10,7 @@ use skein_cell::IndexQuery;
 use skein_model::access::{Action, TableRef};
 use skein_model::index::{Index, IndexKey};
 use skein_model::limits::{BATCH_OPS_MAX, VALUE_BYTES_MAX};
-use skein_model::{KeyRange, Order, RangeAction, RangeOp, TableId, TxClock, row_hash};
+use skein_model::{KeyRange, RangeAction, RangeOp, TableId, TxClock, row_hash};
 use skein_values::Values;
 use std::collections::BTreeMap;
 
@@ -22,7 +22,10 @@ fn index_key(json: Option<&RawValue>) -> Result<Option<IndexKey>, Stop> {
 /// The range of index entries that a query covers.
 fn entry_range(request: &QueryRequest, is: Option<&IndexKey>) -> Result<KeyRange, Stop> {
     match (is, index_key(request.from.as_deref())?, index_key(request.to.as_deref())?) {
-        (Some(is), None, None) => Ok(is.keys()),
+        // The row's key follows the index key in an entry.
+        (Some(is), None, None) => {
+            Ok(KeyRange::of_prefix(&[&is.keys().start[..], request.prefix.as_bytes()].concat()))
+        }
         (Some(_), ..) => Err(failed("`is` cannot be combined with `from` or `to`")),
         (_, Some(from), Some(to)) if from.type_name() != to.type_name() => {
             Err(failed("`from` and `to` must have the same type"))
@@ -41,16 +44,18 @@ fn size(row: &Found) -> usize {
 impl Attempt<'_> {
     pub(super) async fn query(&mut self, request: QueryRequest) -> Result<Bytes, Stop> {
         let table = self.scope.table(&request.table)?;
-        self.scope.check(Action::Read { table: TableRef::Table(table), start: b"", end: None })?;
-        self.scope.begin_read(table, || KeyRange::ALL)?;
+        let prefixed = KeyRange::of_prefix(request.prefix.as_bytes());
+        let (start, end) = (&prefixed.start[..], prefixed.end.as_deref());
+        self.scope.check(Action::Read { table: TableRef::Table(table), start, end })?;
+        self.scope.begin_read(table, || prefixed.clone())?;
         let (index, is) = (self.index(table, &request).await?, index_key(request.is.as_deref())?);
         let keys = entry_range(&request, is.as_ref())?;
         self.check_is_first()?;
-        let order = if request.reverse { Order::Descending } else { Order::Ascending };
+        let order = order_of(request.reverse);
         let query = IndexQuery { table, index, keys, also: Vec::new(), order, at: self.scope.snapshot };
 
-        let (mut entries, time) = self.stored_entries(&query, &request).await?;
-        self.add_own_entries(&query, &mut entries)?;
+        let (mut entries, time) = self.stored_entries(&query, &prefixed, &request).await?;
+        self.add_own_entries(&query, &prefixed, &mut entries)?;
         let mut entries = Vec::from_iter(entries);
         if request.reverse {
             entries.reverse();
@@ -58,8 +63,7 @@ impl Attempt<'_> {
         let wanted = rows_wanted(request.limit);
         entries.truncate(wanted);
         let read = match entries.last().filter(|_| entries.len() == wanted) {
-            Some((last, _)) if request.reverse => KeyRange { start: last.clone(), ..query.keys },
-            Some((last, _)) => through(query.keys, last),
+            Some((last, _)) => through(query.keys, last, order),
             None => query.keys,
         };
         let rows = Vec::from_iter(entries.into_iter().map(|(_, row)| row));
@@ -71,7 +75,9 @@ impl Attempt<'_> {
         let (phantoms, mut is_held) = (request.phantoms.as_deref(), false);
         if !is_point_read && wanted != 0 {
             self.draft.scans += 1;
-            if let Some(value) = unique_value.filter(|_| phantoms != Some("allowed")) {
+            if let Some(value) =
+                unique_value.filter(|_| phantoms != Some("allowed") && request.prefix.is_empty())
+            {
                 self.draft
                     .absent_values
                     .entry((table, query.index))
@@ -79,7 +85,7 @@ impl Attempt<'_> {
                     .entry(value)
                     .or_insert(time);
             } else {
-                is_held = self.hold_entries((table, &query.index), read, time, phantoms);
+                is_held = self.hold_entries((table, &query.index), (prefixed, read), time, phantoms);
             }
         }
         self.count_scanned(rows.iter().map(size).sum())?;
@@ -93,14 +99,14 @@ impl Attempt<'_> {
     fn hold_entries(
         &mut self,
         (table, index): (TableId, &Index),
-        entries: KeyRange,
+        (rows, entries): (KeyRange, KeyRange),
         time: TxClock,
         phantoms: Option<&str>,
     ) -> bool {
         let is_held = self.must_hold(phantoms);
         if is_held {
             let action = RangeAction::HoldIndex { index: index.rows, entries };
-            self.draft.hold(&RangeOp::new(table, KeyRange::ALL, action), time);
+            self.draft.hold(&RangeOp::new(table, rows, action), time);
         }
         is_held
     }
@@ -126,7 +132,7 @@ impl Attempt<'_> {
                 self.saw(&(table, key), (read.time, read.value.is_some()))?;
             }
             for (value, time) in unclaimed {
-                self.hold_entries((table, &index), value.keys(), time, None);
+                self.hold_entries((table, &index), (KeyRange::ALL, value.keys()), time, None);
             }
         }
         Ok(())
@@ -149,13 +155,20 @@ impl Attempt<'_> {
     async fn stored_entries(
         &mut self,
         query: &IndexQuery,
+        rows: &KeyRange,
         request: &QueryRequest,
     ) -> Result<(BTreeMap<Bytes, Found>, TxClock), Stop> {
         let values = Values::new(self.apps.0.cell.clone());
-        let mut scan = values.query_index(query.clone(), self.scope.deadline).await?.map_err(|state| {
-            let state = state.map_or_else(|| "is about to be built".to_owned(), |it| it.describe(false));
-            AppError::IndexBuilding(format!("the index {} of table {} {state}", request.index, request.table))
-        })?;
+        let mut scan = values
+            .query_index_within(query.clone(), rows.clone(), self.scope.deadline)
+            .await?
+            .map_err(|state| {
+                let state = state.map_or_else(|| "is about to be built".to_owned(), |it| it.describe(false));
+                AppError::IndexBuilding(format!(
+                    "the index {} of table {} {state}",
+                    request.index, request.table
+                ))
+            })?;
         let (mut entries, mut bytes, wanted) = (BTreeMap::new(), 0, rows_wanted(request.limit));
         while entries.len() < wanted && bytes <= VALUE_BYTES_MAX {
             let page = scan.next(wanted - entries.len(), 1 << 20).await?;
@@ -180,14 +193,15 @@ impl Attempt<'_> {
     fn add_own_entries(
         &mut self,
         query: &IndexQuery,
+        rows: &KeyRange,
         entries: &mut BTreeMap<Bytes, Found>,
     ) -> Result<(), Stop> {
         let mut bytes = 0;
-        for (key, value) in self.draft.writes_to(query.table) {
+        for (key, value) in self.draft.writes_to(query.table).filter(|(key, _)| rows.contains(key)) {
             bytes += value.as_ref().map_or(0, |value| value.bytes.len());
             for index_key in query.index.index_keys(value.as_ref()).unwrap_or_default() {
-                if query.keys.contains(&index_key.keys().start) {
-                    let entry = query.index.key(&index_key, key, row_hash(query.table, key));
+                let entry = query.index.key(&index_key, key, row_hash(query.table, key));
+                if query.keys.contains(&entry) {
                     entries.insert(entry, Found { key: key.clone(), time: None, value: value.clone() });
                 }
             }

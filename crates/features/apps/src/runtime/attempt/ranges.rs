@@ -10,12 +10,19 @@ use skein_cell::{RequestError, ScanRequest};
 use skein_model::access::{Action, TableRef};
 use skein_model::limits::VALUE_BYTES_MAX;
 use skein_model::ranges::BOUND_BYTES_MAX;
-use skein_model::{CellVersion, KeyRange, RangeAction, RangeOp, TableId, TxClock, row_hash};
+use skein_model::{CellVersion, KeyRange, Order, RangeAction, RangeOp, TableId, TxClock, row_hash};
 use std::collections::BTreeMap;
 
-/// The part of a range that ends with this key.
-pub(super) fn through(keys: KeyRange, last: &[u8]) -> KeyRange {
-    KeyRange { end: Some([last, &[0]].concat().into()), ..keys }
+pub(super) fn order_of(reverse: bool) -> Order {
+    if reverse { Order::Descending } else { Order::Ascending }
+}
+
+/// The part of a range that a read in this order has covered when it reaches the key `last`.
+pub(super) fn through(keys: KeyRange, last: &[u8], order: Order) -> KeyRange {
+    match order {
+        Order::Ascending => KeyRange { end: Some([last, &[0]].concat().into()), ..keys },
+        Order::Descending => KeyRange { start: Bytes::copy_from_slice(last), ..keys },
+    }
 }
 
 impl Attempt<'_> {
@@ -43,8 +50,12 @@ impl Attempt<'_> {
         let own = self.draft.writes_to(table).filter(|(key, _)| keys.contains(key));
         let own = Vec::from_iter(own.map(|(key, value)| Found { key: key.clone(), time: None, value }));
         let (wanted, mut stored, mut time) = (rows_wanted(request.limit), Vec::new(), self.scope.snapshot);
-        for KeyRange { start, end } in self.draft.undeleted_parts(table, &keys) {
-            let mut part = ScanRequest { keys_only: false, ..ScanRequest::keys(table, start, end) };
+        let (order, mut parts) = (order_of(request.reverse), self.draft.undeleted_parts(table, &keys));
+        if request.reverse {
+            parts.reverse();
+        }
+        for KeyRange { start, end } in parts {
+            let mut part = ScanRequest { keys_only: false, order, ..ScanRequest::keys(table, start, end) };
             part.window.until = time;
             let limits =
                 (wanted + own.len() - stored.len(), VALUE_BYTES_MAX.saturating_sub(value_bytes(&stored)));
@@ -57,11 +68,15 @@ impl Attempt<'_> {
         }
         let (bytes, mut rows) = (value_bytes(&stored), BTreeMap::new());
         rows.extend(stored.into_iter().map(Found::from).chain(own).map(|row| (row.key.clone(), row)));
-        let rows: Vec<_> = rows.into_values().filter(|row| row.value.is_some()).take(wanted).collect();
+        let mut rows = Vec::from_iter(rows.into_values().filter(|row| row.value.is_some()));
+        if request.reverse {
+            rows.reverse();
+        }
+        rows.truncate(wanted);
         let is_held = self.must_hold(request.phantoms.as_deref());
         if let Some(time) = time.filter(|_| is_held && wanted != 0) {
             let keys = match rows.last().filter(|_| rows.len() == wanted) {
-                Some(last) => through(keys, &last.key),
+                Some(last) => through(keys, &last.key, order),
                 None => keys,
             };
             self.draft.hold(&RangeOp::new(table, keys, RangeAction::Hold), time);
@@ -74,8 +89,8 @@ impl Attempt<'_> {
     }
 
     pub(super) async fn count(&mut self, request: RangeRequest) -> Result<Bytes, Stop> {
-        if request.limit.is_some() {
-            return Err(failed("a count has no limit"));
+        if request.limit.is_some() || request.reverse {
+            return Err(failed("a count has no limit and no order"));
         }
         let (table, keys) = self.readable_range(&request)?;
         self.scope.begin_read(table, || keys.clone())?;
@@ -87,6 +102,9 @@ impl Attempt<'_> {
         for part in self.draft.undeleted_parts(table, &keys) {
             let (stored, until) = self.count_stored(table, &part, time).await?;
             (count, time) = (count + stored, Some(until));
+            if stored != 0 {
+                self.note_if_local(table, &part.start);
+            }
             for (key, _) in own.iter().filter(|(key, _)| part.contains(key)) {
                 let replaced = self.apps.read(table, key.clone(), time, self.scope.deadline).await?;
                 count = count.saturating_sub(replaced.value.is_some().into());
@@ -118,7 +136,7 @@ impl Attempt<'_> {
         let (state, user) = (&self.scope.state, &self.scope.user);
         if !state.has(CellVersion::V0_10) {
             return Err(failed("deleting a range requires cell version 0.10; run `skein upgrade finalize`"));
-        } else if request.limit.is_some() || request.phantoms.is_some() {
+        } else if request.limit.is_some() || request.reverse || request.phantoms.is_some() {
             return Err(failed("the deletion of a range takes only `prefix`, `from` and `to`"));
         } else if keys == KeyRange::ALL {
             return Err(failed(format!("the range is the whole table {name}; specify a prefix or a bound")));

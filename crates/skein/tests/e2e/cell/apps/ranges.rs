@@ -23,7 +23,13 @@ fn a_write_conflicts_only_with_the_part_of_a_range_that_was_returned() {
     upload(&peer, "w", r#"{"on":{"f":[]},"workflows":["f"]}"#);
     let scan = json!({"scan": {"table": "t", "prefix": "a/", "limit": 2}});
     let query = json!({"query": {"table": "t", "index": "n", "to": 9, "reverse": true, "limit": 2}});
+    let last = json!({"scan": {"table": "t", "prefix": "a/", "reverse": true, "limit": 2}});
+    let tenant = json!({"query": {"table": "t", "index": "n", "prefix": "a/", "is": 7}});
     for (read, (key, value), conflicts) in [
+        (last.clone(), ("a/5", json!({})), true),
+        (last, ("a/3", json!({})), false),
+        (tenant.clone(), ("a/7", json!({"n": 7})), true),
+        (tenant, ("b/7", json!({"n": 7})), false),
         (scan.clone(), ("a/3", json!({})), true),
         (scan, ("a/5", json!({})), false),
         (json!({"scan": {"table": "t", "from": "a/7"}}), ("c/1", json!({})), true),
@@ -47,6 +53,21 @@ fn a_write_conflicts_only_with_the_part_of_a_range_that_was_returned() {
         ok(report(json!({"sleep": "1d"})));
         assert_eq!(peer.ask("DELETE", &format!("/table/t?key={key}"), &[], "").status, 200);
     }
+}
+
+#[test]
+fn a_reverse_scan_and_a_query_with_a_prefix_see_the_handlers_own_writes() {
+    let ground = Ground::new();
+    let peer = tenants(&ground);
+    let code = "export function f(_, db) {
+        db.deleteRange('t', { from: 'a/4', to: 'a/5' })
+        for (const key of ['a/5', 'b/5']) db.put('t', key, { n: 2 })
+        const prefix = 'a/', keys = rows => rows.map(it => it.key).join(' ')
+        const scans = [2, 9].map(limit => db.scan('t', { prefix, reverse: true, limit }))
+        return [...scans, db.query('t', 'n', { prefix, is: 2 }), db.query('t', 'n', { prefix, from: 3 })].map(keys)
+    }";
+    upload(&peer, "a", code);
+    assert_eq!(ok(post(&peer, "/a@f", json!(0))), json!(["a/6 a/5", "a/6 a/5 a/2", "a/2 a/5", "a/6"]));
 }
 
 #[test]

@@ -96,6 +96,8 @@ fn events_wait_on_a_full_disk_and_spend_no_attempts() {
     ];
     let peer = Peer { host: "0x1", server: Server::start(&flags, &disk.path("data")) };
     create(&peer, &["t", "seen", "watched"]);
+    upload(&peer, "tidy", "export function drop(key, db) { db.delete('t', key) }");
+    peer.put("/t/old", "1");
     upload(&peer, "lab", r#"{"on":{"note":[]}}"#);
     (0..50).for_each(|n| assert_eq!(peer.ask("POST", "/lab@note", ASYNC, &n.to_string()).status, 202));
     upload(&peer, "lab", LAB);
@@ -103,9 +105,11 @@ fn events_wait_on_a_full_disk_and_spend_no_attempts() {
 
     let due = Instant::now() + Duration::from_secs(6);
     (50..100).for_each(|n| assert_eq!(post(&peer, "/lab@note?in=6s", json!(n)).status, 202));
-    disk.leave_until_rejected(3 * MIB, || peer.ask("PUT", "/t/probe", &[], "1").status);
+    disk.leave_until_rejected(5 * MIB, || peer.ask("PUT", "/t/probe", &[], "1").status);
     let done = count(&peer, "seen");
     problem(&peer.ask("POST", "/lab@note", ASYNC, "100"), 507, "disk-full");
+    assert_eq!(peer.ask("POST", "/tidy@drop", &[("Transaction-ID", "1")], r#""old""#).status, 204);
+    assert_eq!(peer.get("/t/old").status, 404);
     sleep(due.saturating_duration_since(Instant::now()) + Duration::from_secs(2));
     let note = ok(peer.get("/lab@"))["handlers"]["note"].take();
     assert_eq!((count(&peer, "seen"), &note["failedPerSecond"]), (done, &json!(0.0)));

@@ -1,4 +1,5 @@
-//! Tests that app transactions write to a replication group once, across a failover and a restore.
+//! Tests that app transactions write to a replication group once, across a change of the writer and a
+//! restore.
 
 use super::world::{World, ended, eventually};
 use crate::support::{HttpResponse, http, put, run};
@@ -137,4 +138,153 @@ fn a_tick_that_both_cells_run_is_applied_once_across_a_switchover() {
     eventually("the new writer runs the schedule", || ticks < world.rows("osl", "orders").len());
     let orders = world.rows("osl", "orders");
     assert!(orders.values().all(|count| count == "1"), "{orders:?}");
+}
+
+/// The deployed code in both cells. `gate` is a replicated row that lets a workflow continue.
+const MOVING: &str = r#"
+const add = (db, key) => { const sum = (db.get("orders", key) ?? 0) + 1; db.put("orders", key, sum); return sum }
+export const on = { hear: "table orders batch 9" }
+export function credit(key, db) { return add(db, key) }
+export function append(n, db) { db.put("orders", "list", [...db.get("orders", "list") ?? [], n]) }
+export function hear(changes, db) { changes.forEach(it => it.key == "order" && add(db, `heard ${it.value}`)) }
+export function idle() { return "idle" }
+export async function saga(_, flow) {
+  const first = await flow.transaction("add", db => add(db, "steps"))
+  while (!await flow.transaction("gate", db => db.get("orders", "gate") ?? false)) await flow.sleep("100ms")
+  const rest = await Promise.all([flow.call("idle"), flow.transaction("add", db => add(db, "steps"))])
+  return [first, ...rest, await flow.call("credit", "callee")]
+}
+"#;
+
+fn queue(world: &World, cell: &str, target: &str, data: Value) -> String {
+    let accepted = call(world, cell, target, &[("Prefer", "respond-async")], data);
+    assert_eq!(accepted.status, 202, "{accepted:?}");
+    accepted.header("location").unwrap()
+}
+
+fn result_of(world: &World, cell: &str, run: &str) -> HttpResponse {
+    http(&world.server(cell).http, "GET", &format!("{run}&wait=30"), &[], "")
+}
+
+fn retry_by_id(world: &World, cell: &str, dead_letter: &Value) {
+    let id = dead_letter["id"].as_str().unwrap();
+    ended(0, &run(&["app", "dead-letters", "bank", "--retry", id, "--url", &world.server(cell).admin]));
+}
+
+#[test]
+fn waiting_events_follow_a_switchover() {
+    let world = World::start(&["ams", "osl"]);
+    world.join();
+    let deploy = |cell, code: &str| admin(&world, cell, "PUT", "/admin/apps/bank", code);
+    deploy("ams", MOVING);
+    deploy("osl", MOVING);
+    let saga = queue(&world, "ams", "saga", json!(0));
+    eventually("the workflow has begun", || world.rows("ams", "orders").contains_key("steps"));
+    // Without a worker, the other events wait.
+    deploy("ams", r#"{"on":{"credit":[],"append":[],"hear":"table orders batch 9"}}"#);
+    let runs = ["credit", "credit?in=1ms"].map(|target| queue(&world, "ams", target, json!(target)));
+    for n in 0..4 {
+        queue(&world, "ams", "append/k", json!(n));
+        put(&world.server("ams").http, "/orders/order", &n.to_string());
+    }
+    ended(0, &world.group("ams", &["switchover", "shop", "--to", "osl"]));
+    queue(&world, "osl", "append/k", json!(4));
+    deploy("ams", MOVING);
+    put(&world.server("osl").http, "/orders/gate", "true");
+
+    assert_eq!(runs.map(|run| result_of(&world, "ams", &run).body), ["1", "1"]);
+    assert_eq!(result_of(&world, "ams", &saga).body, r#"[1,"idle",2,1]"#);
+    assert_eq!(["ams", "osl"].map(|cell| drain(&world, cell).len()), [0, 0]);
+    let rows = Vec::from_iter(world.rows("osl", "orders").into_iter().map(|(key, it)| format!("{key}={it}")));
+    assert_eq!(
+        rows.join(","),
+        "callee=1,credit=1,credit?in=1ms=1,gate=true,heard 0=1,heard 1=1,heard 2=1,heard 3=1,\
+         list=[0,1,2,3,4],order=3,steps=2"
+    );
+}
+
+#[test]
+fn an_event_stays_if_it_needs_local_rows_or_its_cell_was_lost() {
+    let mut world = World::start(&["ams", "osl"]);
+    world.join();
+    let code = r#"export async function pay(key, flow) {
+        const write = db => db.put("orders", key, db.get("notes", key) ?? "none")
+        await flow.transaction("pay", write, { attempts: 1 }).catch(() => "compensated")
+    }"#;
+    let dead_letter = |world: &World, cell, key: &str, why: &str| {
+        queue(world, cell, "pay", json!(key));
+        let letters = drain(world, cell);
+        let [letter] = &letters[..] else { panic!("{letters:?}") };
+        assert!(letter["error"].as_str().unwrap().contains(why), "{letter}");
+        letter.clone()
+    };
+    admin(&world, "ams", "PUT", "/admin/apps/bank", code);
+    put(&world.server("ams").http, "/notes/local", "1");
+    ended(0, &world.group("ams", &["switchover", "shop", "--to", "osl"]));
+    for (key, why) in [("early", "is not deployed"), ("local", "not replicated")] {
+        let letter = dead_letter(&world, "ams", key, why);
+        admin(&world, "osl", "PUT", "/admin/apps/bank", code);
+        retry_by_id(&world, "ams", &letter);
+        eventually("the event has moved", || world.rows("osl", "orders").contains_key(key));
+    }
+
+    world.become_equal();
+    world.kill("osl");
+    ended(0, &world.group("ams", &["failover", "shop", "--to", "ams", "--lost", "osl", "--yes"]));
+    world.restart("osl");
+    put(&world.server("ams").http, "/orders/seen", "1");
+    eventually("the lost cell has returned", || world.rows("osl", "orders").contains_key("seen"));
+    dead_letter(&world, "osl", "late", "ams");
+    assert!(!world.rows("ams", "orders").contains_key("late"));
+}
+
+#[test]
+fn a_restored_workflow_does_not_write_along_another_branch() {
+    let mut world = World::start(&["ams", "osl"]);
+    world.join();
+    // The row `coin` is not replicated, and changes after the restore.
+    let code = r#"
+        const add = (db, key) => db.put("orders", key, (db.get("orders", key) ?? 0) + 1)
+        export function credit(key, db) { add(db, key) }
+        export function plain(_, db) { db.get("notes", "coin") ? add(db, "direct") : db.emit("credit", "emitted") }
+        export async function choose(how, flow) {
+          const side = await flow.transaction("toss", db => how != "same" && db.get("notes", "coin") ? "b" : "a")
+          if (how == "call") return await flow.call(side == "a" ? "credit" : "debit", `${how} ${side}`)
+          if (how == "refuse" && side == "b") throw refuse(409, "nothing was written")
+          await flow.transaction(how == "value" ? "first" : side, db => add(db, `${how} ${side}`))
+          if (side == "b" || how == "same") await flow.transaction("last", db => add(db, `${how} last`))
+        }
+        export const debit = credit"#;
+    let manifest = r#"{"workflows":["choose"],"on":{"choose":[],"plain":[]}}"#;
+    admin(&world, "ams", "PUT", "/admin/apps/bank", manifest);
+    for how in ["same", "step", "call", "refuse", "value"] {
+        queue(&world, "ams", "choose", json!(how));
+    }
+    queue(&world, "ams", "plain", json!(0));
+    let backups = world.dir("backups").display().to_string();
+    ended(0, &run(&["backup", "create", &backups, "--url", &world.server("ams").admin]));
+    admin(&world, "ams", "PUT", "/admin/apps/bank", code);
+    assert_eq!(drain(&world, "ams").len(), 0);
+    world.become_equal();
+    let expected = world.rows("osl", "orders");
+    assert_eq!(expected.len(), 7, "{expected:?}");
+
+    world.kill("ams");
+    std::fs::remove_dir_all(world.dir("ams")).unwrap();
+    ended(0, &world.group("osl", &["failover", "shop", "--to", "osl", "--lost", "ams", "--yes"]));
+    ended(0, &run(&["restore", &backups, &world.dir("ams").display().to_string()]));
+    world.restart("ams");
+    world.join();
+    ended(0, &world.group("osl", &["switchover", "shop", "--to", "ams"]));
+    admin(&world, "ams", "PUT", "/admin/apps/bank", code);
+    put(&world.server("ams").http, "/notes/coin", "true");
+    admin(&world, "ams", "POST", "/admin/apps/bank/resume", "");
+    let letters = drain(&world, "ams");
+    let saying = |why| letters.iter().filter(move |it| it["error"].as_str().unwrap().contains(why));
+    let counts = ["another branch", "another result", "other events"].map(|why| saying(why).count());
+    assert_eq!((counts, letters.len()), ([3, 1, 1], 5), "{letters:?}");
+    assert_eq!(world.rows("ams", "orders"), expected);
+
+    retry_by_id(&world, "ams", saying("another result").next().unwrap());
+    eventually("the workflow has continued", || world.rows("ams", "orders").contains_key("value last"));
 }

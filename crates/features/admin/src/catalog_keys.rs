@@ -25,6 +25,8 @@ use tokio::time::Instant;
 /// The default and maximum watch timeouts.
 const WATCH_DEFAULT: Duration = Duration::from_secs(30);
 const WATCH_MAX: Duration = Duration::from_secs(60);
+/// How long a watch lets a member catch up that has reported an outdated version.
+const CATCH_UP: Duration = Duration::from_millis(100);
 /// The default and maximum number of keys per page.
 const PAGE_KEYS_MAX: usize = 1000;
 /// A page ends after this many bytes, regardless of its key limit.
@@ -148,11 +150,10 @@ pub(crate) async fn get(
     let key = key_in_path(segment)?;
     let params = Params::parse(query);
     let conditions = Conditions::parse(headers)?;
-    let mut freshness = params.freshness()?;
+    let freshness = params.freshness()?;
     let (entry, known) = match params.watch()? {
         Some((version, wait)) => {
-            freshness = Freshness::Local;
-            let watching = watch_key(view, &key, version, wait);
+            let watching = watch_key(view, &key, version, wait, freshness);
             let entry = tokio::select! {
                 biased;
                 () = view.stopped() => {
@@ -311,10 +312,29 @@ async fn get_key(view: &View<'_>, key: &str, freshness: Freshness) -> HttpResult
     Ok(view.cell()?.catalog().get_key(key, freshness, view.deadline()).await?)
 }
 
-/// Waits up to `wait` for a key's version to change.
-async fn watch_key(view: &View<'_>, key: &str, version: u64, wait: Duration) -> HttpResult<Option<KeyEntry>> {
+/// Waits up to `wait` for a key's version to change. The member that is watched may lag or be cut
+/// off, so its response is only the cue for a read, unless a local one was requested.
+async fn watch_key(
+    view: &View<'_>,
+    key: &str,
+    version: u64,
+    wait: Duration,
+    freshness: Freshness,
+) -> HttpResult<Option<KeyEntry>> {
     view.check(&Action::Get(TableRef::Catalog, key.as_bytes()))?;
-    let entry = view.cell()?.catalog().watch_key(key, version, wait).await?;
+    let until = Instant::now() + wait;
+    let entry = loop {
+        let left = until.saturating_duration_since(Instant::now());
+        let seen = view.cell()?.catalog().watch_key(key, version, left).await?;
+        if freshness == Freshness::Local {
+            break seen;
+        }
+        let entry = get_key(view, key, freshness).await?;
+        if entry.as_ref().map_or(0, |entry| entry.version) != version || until <= Instant::now() {
+            break entry;
+        }
+        tokio::time::sleep(CATCH_UP).await;
+    };
     // The permission may have been revoked during the wait.
     view.check(&Action::Get(TableRef::Catalog, key.as_bytes()))?;
     Ok(entry)

@@ -168,7 +168,7 @@ fn the_catalog_is_one_store_whichever_peer_is_asked() {
         assert_eq!(changed.status, 200, "{changed:?}");
         let seen = watching.join().unwrap();
         assert_eq!((seen.text(), seen.said("etag")), (r#""green""#, changed.said("etag")));
-        assert_eq!(seen.said("catalog-read"), "local");
+        assert_eq!(seen.said("catalog-read"), "linearizable");
         changed.said("etag").to_owned()
     });
     let number = changed.trim_matches('"');
@@ -201,6 +201,8 @@ fn the_catalog_is_one_store_whichever_peer_is_asked() {
     let fresh = second.get("/catalog/app%2Fcolour");
     assert_eq!(fresh.status, 503, "{fresh:?}");
     assert_eq!(fresh.json()["type"], "urn:skein:problem:no-leader");
+    let watch = format!("/catalog/app%2Fcolour?watch={number}&timeout=100ms");
+    assert_eq!([watch.clone(), watch + "&local=true"].map(|path| second.get(&path).status), [503, 304]);
     let local = second.get("/catalog/app%2Fcolour?local=true");
     assert_eq!((local.text(), local.said("catalog-read")), (r#""green""#, "local"));
 }

@@ -24,7 +24,7 @@ from . import frame_types
 from .core.bulk import Respell
 from .core.exact_json import NUMBERS, ExactFloat, from_json
 from .core.models import MISMATCH, loader
-from .core.pairing import Path, counterparts, numbers, with_numbers
+from .core.pairing import AmbiguousList, Path, counterparts, numbers, with_numbers
 
 _FLOAT_FORMATS = {pa.float16(): "e", pa.float32(): "f"}
 
@@ -150,7 +150,12 @@ def _elements(
         parts = unread(element), tuple(it for it in texts if (it[0], float(it[1])) in vague)
         return parts if any(parts) else ()
 
-    found = counterparts([*map(shown, new)], [*map(shown, stored)], [*map(hidden, stored)])
+    after, before = [*map(shown, new)], [*map(shown, stored)]
+    found = counterparts(after, before, [*map(hidden, stored)])
+    for it, old in zip(after, found, strict=True):
+        # An edited struct must keep its unread fields, and one that replaces it must not get them.
+        if old is not None and it != before[old] and unread(stored[old]):
+            raise AmbiguousList
     pairs = zip(new, found, strict=True)
     merged = [it if old is None else inner(it, stored[old]) for it, old in pairs]
     forms = {cell: form for cell, it in sources.items() if len(it) == 1 for form in it.values()}

@@ -23,6 +23,7 @@ from .core.locks import ABANDON_SECONDS, Lease
 from .core.ownership import Mutex
 from .core.pages import IndexFilter, Pages, Term
 from .core.peers import Peers
+from .core.recent import RecentRows
 from .core.schema import Indexes
 from .core.settings import Settings, settings
 from .core.streams import Pick, Query
@@ -459,6 +460,9 @@ class Table(TypedTable[V]):
     def __init__(self, client: Client, name: str | int, model: Any) -> None:
         super().__init__(name, model)
         self._client = client
+
+    def _recent(self) -> RecentRows | None:
+        return self._client._peers.recent if self._model is None else None
 
     def _joined(self, at: Time | None) -> Transaction | None:
         tx: Transaction | None = joining.joined(self._client._peers, self, at)

@@ -233,8 +233,9 @@ def test_fields_without_a_column_are_kept_unless_the_rows_are_replaced(table, co
 @pytest.mark.parametrize(
     "numbers, skus",
     [
-        ([1, 7, 3], "xyz"),
-        ([5, 6, 7], "xyz"),
+        ([1, 2, 3], "xyz"),
+        ([1, 7, 3], None),
+        ([5, 6, 7], None),
         ([3, 1], "zx"),
         ([0, 1, 2, 3], [None, *"xyz"]),
         *((it, None) for it in ([2, 3, 4], [2, 1, 3], [7, 2], [7, 2, 3, 4], [1, 1, 2, 3])),

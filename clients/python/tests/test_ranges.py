@@ -2,7 +2,8 @@
 
 import asyncio
 import threading
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, wait
+from contextvars import Context
 from dataclasses import dataclass
 from uuid import uuid4
 
@@ -257,7 +258,7 @@ def test_younger_transactions_give_way_to_one_that_keeps_losing(db, table):
 
     def slow(tx):
         runs.append(tx.count(table))
-        rivals.append(pool.submit(db.transact, quick))
+        rivals.append(Context().run(pool.submit, db.transact, quick))
         assert ready.acquire(timeout=60)
         if len(runs) < 3:
             rivals[-1].result()
@@ -268,6 +269,44 @@ def test_younger_transactions_give_way_to_one_that_keeps_losing(db, table):
     with ThreadPoolExecutor(1) as pool:
         db.within(120).transact(slow)
     assert table.get("b").value == 3 and table.get("b").time < table.get("a").time
+
+
+def test_a_slow_transaction_commits_although_another_client_keeps_writing(solo, db, table):
+    writes = []
+
+    def slow(tx):
+        tx.count(table)
+        # The write conflicts, unless the server makes it wait.
+        writes.append(pool.submit(other.table(table.name).add, "a"))
+        wait(writes[-1:], timeout=0.5)
+        tx.put(table, "b", len(writes))
+
+    with skeindb.connect(solo.http) as other, ThreadPoolExecutor(1) as pool:
+        db.within(120).transact(slow)
+    assert table.get("a").value == table.get("b").value == len(writes)
+
+
+def test_the_threads_of_a_function_join_its_transaction_and_others_do_not(db, table):
+    table.put("a", "stored")
+    seen = {}
+
+    def read(name):
+        seen[name] = table.get("a").value
+
+    def function(tx):
+        tx.put(table, "a", "own")
+        thread = threading.Thread(target=read, args=["thread"])
+        thread.start()
+        thread.join()
+        earlier.submit(read, "earlier pool").result()
+        fresh.submit(read, name="fresh pool").result()
+        for name, pool in ("unrelated", earlier), ("unrelated, in a fresh pool", fresh):
+            Context().run(pool.submit, read, name).result()
+
+    with ThreadPoolExecutor(1) as earlier, ThreadPoolExecutor(1) as fresh:
+        earlier.submit(read, "before").result()
+        db.transact(function)
+    assert [*seen.values()] == ["stored", "own", "own", "own", "stored", "stored"]
 
 
 def test_a_new_instance_keeps_the_unknown_fields_of_a_scanned_row(db, rooms):

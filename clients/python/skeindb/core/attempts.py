@@ -1,14 +1,17 @@
-"""Retries a transaction until its timeout, and keeps a client's transactions from starving.
+"""Retries a transaction until its timeout, and keeps it from starving.
 
 Exponential backoff alone favours new transactions, so the pauses shrink again with age. After two
 conflicts, an attempt also claims what the previous one has read, and the client's younger
 transactions wait before they write to it. As in wait-die locking (Rosenkrantz et al., 1978), age
-orders the waits, so there is no deadlock.
+orders the waits, so there is no deadlock. An old transaction asks the server for a claim, which
+makes all clients wait. It does not while commits are slow, because claims would add to an overload.
 """
 
 from __future__ import annotations
 
 import itertools
+import os
+from math import inf
 from time import monotonic
 
 from ..errors import Contention, HistoryGone
@@ -23,6 +26,12 @@ _PAUSE_SECONDS_MAX = 1.0
 _OLD_SECONDS = 5.0
 _YOUTH_MIN = 0.01
 """Until it is old, a transaction's pauses shrink to this fraction."""
+_CLAIM_AGE_SECONDS = 2.0
+_CLAIM_MARGIN_SECONDS = 0.25
+"""What a claim on the server allows for the pause and the commit."""
+_SLOW_COMMITS = 4
+_STARVED_COMMITS = 100
+"""A transaction claims if its attempt, or its age, is as long as so many commits."""
 _OVERTAKEN_TRIES = 16
 """After so many attempts, a snapshot that leaves the history is the caller's problem."""
 _RETRY_SECONDS_MIN = 1.0
@@ -60,6 +69,11 @@ class Attempts:
         self._old_age = min(timeout / 4, _OLD_SECONDS)
         self._ticket = next(_tickets)
         self._last: Run | None = None
+        self._commit_seconds = inf
+        """The duration of the last commit."""
+        self._claim_id = ""
+        self._claim_millis = 0
+        self._claim_header = ""
 
     def close(self) -> None:
         self._peers.claims.pop(self._ticket, None)
@@ -83,12 +97,30 @@ class Attempts:
         """Waits for the older attempts that this commit would fail, for half of the time left."""
         run.owner.check()
         run.done = True
+        self._plan_claim()
+        if self._claim_header:
+            # It must not wait for a transaction that the server delays because of its claim.
+            return
         claims, until = self._peers.claims, (monotonic() + self._deadline) / 2
         for ticket, claim in claims.copy().items():
             if ticket < self._ticket and claim.is_hit_by(run):
                 backoff = Backoff(0.002, 0.02)
                 while claims.get(ticket) is claim and monotonic() < until:
                     yield Sleep(backoff.next())
+
+    def _plan_claim(self) -> None:
+        """Decides whether the next commit claims its rows after a conflict, or ends a claim."""
+        now, commit, had_claim = monotonic(), self._commit_seconds, bool(self._claim_millis)
+        took, age = now - self._begun, now - self._created
+        self._claim_millis, self._claim_header = 0, ""
+        is_losing = _SLOW_COMMITS * commit < took or _STARVED_COMMITS * commit < age
+        if is_losing and min(self._old_age, _CLAIM_AGE_SECONDS) <= age:
+            # The server may need twice that time to grant it.
+            seconds = min(2 * took + _CLAIM_MARGIN_SECONDS, (self._deadline - now) / 2)
+            self._claim_millis = max(int(seconds * 1000), 0)
+        if self._claim_millis or had_claim:
+            self._claim_id = self._claim_id or os.urandom(8).hex()
+            self._claim_header = f"prefer: claim={self._claim_id}; millis={self._claim_millis}\r\n"
 
     def end(self, run: Run) -> Steps[bool]:
         """Commits or validates a completed attempt, and returns whether it succeeded."""
@@ -98,7 +130,10 @@ class Attempts:
             if run.is_torn():
                 return False
             if run.buffer:
-                return (yield from run.commit())
+                began = monotonic()
+                is_committed = yield from run.commit(self._claim_header)
+                self._commit_seconds = monotonic() - began
+                return is_committed
         except HistoryGone:
             run.overtaken = True
             if not self.excuses(run):
@@ -118,6 +153,8 @@ class Attempts:
         now = monotonic()
         if self._tries <= self._number or self._deadline <= now:
             raise Contention(self._number)
+        if self._claim_millis:
+            return
         longest = min((now - self._begun) * 2 ** min(self._number, 16), _PAUSE_SECONDS_MAX)
         youth = max(1 - (now - self._created) / self._old_age, _YOUTH_MIN)
         yield Sleep(min(Backoff(longest * youth).next(), self._deadline - now))

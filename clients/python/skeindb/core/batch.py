@@ -31,6 +31,7 @@ from .values import (
     key_bytes,
     lifetime,
     quote,
+    recent_json,
     whole,
 )
 
@@ -213,7 +214,11 @@ def op(
             raise Invalid("value", f"it is not valid JSON: {why}") from None
     raw: Blob | None
     if kind in ("update", "create"):
-        raw = encode(value, table._model, _json_read(key, read or unchanged))
+        read, replaced = read or unchanged, None
+        if kind == "update" and not isinstance(read, Row):
+            with suppress(Decode):
+                replaced = recent_json(table, key)
+        raw = encode(value, table._model, _json_read(key, read) if replaced is None else replaced)
         if table._model is not None:
             check_round_trip(table._model, value, decode(raw))
     else:

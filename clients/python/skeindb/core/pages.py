@@ -11,13 +11,13 @@ from enum import Enum
 from typing import Any
 from uuid import UUID
 
-from ..errors import Invalid
+from ..errors import Invalid, Unusable
 from . import requests
 from .effects import Steps
 from .http import Call, HttpResponse
 from .jsonable import to_json
 from .peers import Peers
-from .streams import Query
+from .streams import TERMINATED_LINES, Query
 from .values import quote
 
 # A `Decimal` is stored as text, so an index would not compare it by its numeric value.
@@ -69,11 +69,15 @@ def page(
     given = {"limit": limit} if at is None else {"limit": limit, "until": at}
     params = [it for it in query.split("&") if it.partition("=")[0] not in given]
     params += [f"{name}={number}" for name, number in given.items()]
-    call = Call("GET", f"{path}?{'&'.join(params)}", "accept: application/x-ndjson\r\n")
+    call = Call("GET", f"{path}?{'&'.join(params)}", f"accept: {TERMINATED_LINES}\r\n")
     response = yield from requests.run(peers, call, row, deadline)
     if response.status != 200:
         raise response.error()
-    return response
+    if response.headers.get("content-type") != TERMINATED_LINES:
+        return response
+    if response.body[-2:] not in (b"\n", b"\n\n"):
+        raise Unusable("a page of rows is incomplete; a proxy may have cut it short")
+    return response._replace(body=response.body[:-1])
 
 
 def next_page(path: str, response: HttpResponse) -> str | None:

@@ -26,17 +26,18 @@ from .transaction import Hold, Run
 from .values import JSON, MALFORMED, Blob, KeyRange, TableName, key_after, key_bytes
 
 
-def _key_in(line: bytes) -> bytes:
+def _heads(response: HttpResponse) -> tuple[list[bytes], list[tuple[bytes, int]]]:
+    """The lines of a page, and the key and timestamp of each. Values are not parsed."""
+    lines = [it for it in response.body.split(b"\n") if it]
+    # The value follows the key and the timestamp. Without one, only the closing brace is cut.
+    heads = b"},".join([it[: it.find(b',"value":')] for it in lines])
     try:
-        row = json.loads(line)
-        return key_bytes(row["key"]) if "key" in row else a2b_base64(row["keyBase64"])
+        return lines, [
+            (key_bytes(it["key"]) if "key" in it else a2b_base64(it["keyBase64"]), it["time"])
+            for it in (json.loads(b"[%s}]" % heads) if lines else ())
+        ]
     except MALFORMED as why:
         raise Unusable(f"a peer sent an invalid row: {why!r}") from None
-
-
-def _versions(response: HttpResponse) -> list[object]:
-    rows = streams.objects(response.body)
-    return [(it.get("key"), it.get("keyBase64"), it.get("time")) for it in rows]
 
 
 def _line(table: TableName, key: bytes, raw: Blob) -> bytes:
@@ -129,7 +130,7 @@ class ScanCursor(Cursor):
 
     def _arrange(self, path: str, response: HttpResponse) -> None:
         found: dict[bytes, bytes | None] = {
-            _key_in(it): it for it in response.body.split(b"\n") if it
+            key: line for line, (key, _) in zip(*_heads(response), strict=True)
         }
         last, own = next(reversed(found), None), self._own_keys
         # A key beyond this page may still have a stored row before it.
@@ -166,13 +167,14 @@ class QueryCursor(Cursor):
         self._page_end: str | None = None
 
     def _arrange(self, path: str, response: HttpResponse) -> None:
-        self._ready.extend((_key_in(it), it) for it in response.body.split(b"\n") if it)
+        lines, versions = _heads(response)
+        self._ready.extend((key, line) for line, (key, _) in zip(lines, versions, strict=True))
         for key, _ in self._ready:
             if not any(part.has(key) for part in self._remaining):
                 self._own[key] = Pending(write=Op(self._table, key, "delete"))
         self._page, self._page_rows = path, len(self._ready)
         current = re.sub("&until=[^&]*", "", path)
-        self._hold.pages.append(partial(self._is_same, current, _versions(response), self._size))
+        self._hold.pages.append(partial(self._is_same, current, versions, self._size))
         self._page_end = response.headers.get("page-end")
 
     def _advance(self, key: bytes) -> None:
@@ -182,8 +184,8 @@ class QueryCursor(Cursor):
             path, taken = self._page, self._page_rows - len(self._ready)
             self._hold.narrow = lambda: self._through(path, taken)
 
-    def _is_same(self, path: str, versions: list[object], size: int) -> Steps[bool]:
-        return _versions((yield from self._read(f"{path}&keys", size, None))[1]) == versions
+    def _is_same(self, path: str, versions: list[tuple[bytes, int]], size: int) -> Steps[bool]:
+        return _heads((yield from self._read(f"{path}&keys", size, None))[1])[1] == versions
 
     def _through(self, path: str, taken: int) -> Steps[RangeOp]:
         """Only the server can name a position inside a page, so the rows are requested again."""

@@ -152,7 +152,7 @@ def value_text(row: str) -> str:
 
 def raw_in(text: str, row: Any = None) -> Blob | Large:
     """The value in the text of a row. `row` is the parsed text, if the caller has it."""
-    row = row or json.loads(text)
+    row = row or (json.loads(text) if '"encoded":' in text else {})
     return blob_of(row) if row.get("encoded") else Blob(value_text(text).encode(), JSON)
 
 
@@ -201,13 +201,18 @@ def add(peers: Peers, op: Op, deadline: float) -> Steps[int]:
 
 
 def commit(
-    peers: Peers, ops: list[Op | RangeOp], since: int | None, id: object, deadline: float
+    peers: Peers,
+    ops: list[Op | RangeOp],
+    since: int | None,
+    id: object,
+    deadline: float,
+    headers: str = "",
 ) -> Steps[Written]:
     if not ops:
         raise Invalid("batch", "it is empty; add an operation")
     for table in {op.table for op in ops}:
         joining.note_write(peers, table)
-    headers = "" if since is None else f"condition-txclock: {since}\r\n"
+    headers += "" if since is None else f"condition-txclock: {since}\r\n"
     call = Call("POST", "/batch-write", headers, batch.body(ops))
     given = None if id is None else requests.check_id(id)
     row = peers.hash_of(ops[0].table, ops[0].key)

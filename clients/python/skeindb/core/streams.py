@@ -131,10 +131,13 @@ def objects(lines: bytes, spelled: bool = False) -> list[Any]:
 def versions(lines: bytes, query: Query) -> list[Version[Any]]:
     deletions = query.pick != "latest"
     try:
-        model = query.table._model
-        return [version_of(row, deletions, model) for row in objects(lines, model is not None)]
+        table, model = query.table, query.table._model
+        found = [version_of(row, deletions, model) for row in objects(lines, model is not None)]
     except MALFORMED as why:
         raise Unusable(f"a peer sent an invalid row: {why!r}") from None
+    if not deletions and (recent := table._recent()) and recent.wants(table.name, lines):
+        recent.note(table.name, lines, [it.key for it in found], lines.split(b"\n"))
+    return found
 
 
 class Lines:
@@ -183,6 +186,7 @@ class Lines:
     def _read(self, reader: Reader, silence: float) -> Steps[bytes]:
         if not self._begun:
             head = yield from reader.head(monotonic() + silence)
+            self._peers.check_affinity(self.address, head, True)
             if head.status != 200:
                 response = yield from reader.rest(head, monotonic() + silence)
                 if response.verdict() in (Verdict.SETTLED, Verdict.FINAL):

@@ -299,13 +299,13 @@ class Run:
                 return False
         return True
 
-    def commit(self) -> Steps[bool]:
+    def commit(self, headers: str = "") -> Steps[bool]:
         """Commits the writes. Returns `False` on a conflict, which can be retried."""
         for hold in self._holds:
             if hold.narrow:
                 hold.part = yield from hold.narrow()
         try:
-            yield from rows.commit(self.peers, *self._batch(), None, self.deadline)
+            yield from rows.commit(self.peers, *self._batch(), None, self.deadline, headers)
         except Stale:
             return False
         except Collision:

@@ -12,11 +12,12 @@ from urllib.parse import quote_from_bytes
 from uuid import UUID
 
 from ..errors import Decode, Invalid
-from .exact_json import from_json
+from .exact_json import from_json, has_spelling
 from .jsonable import Opaque
 from .models import MISMATCH, check_model, load
 from .pairing import AmbiguousList, with_spellings
 from .preserving import replacement_json, stored_json
+from .recent import RecentRows
 
 V = TypeVar("V")
 Key = str | bytes | UUID
@@ -232,6 +233,10 @@ class TableName:
         self.name: str = name
         self._path = f"/table/{quote(key_bytes(name))}"
 
+    def _recent(self) -> RecentRows | None:
+        """Where to remember the rows that are read. The instances of a model do that themselves."""
+        return None
+
     def __repr__(self) -> str:
         return f"Table({self.name!r})"
 
@@ -244,6 +249,9 @@ def row_of(table: TableName, key: Key, state: State) -> Row[Any] | Missing:
     text = key_text(key_bytes(key))
     if state.raw is None:
         return Missing(text, state.time, state.read_time)
+    if isinstance(raw := state.raw, Blob) and raw.content_type == JSON:
+        if (recent := table._recent()) and recent.wants(table.name, raw.data):
+            recent.note(table.name, raw.data, [text], [raw])
     return Row(table._model, text, state.raw, state.time, state.read_time, state.expires)
 
 
@@ -446,3 +454,15 @@ def version_of(row: dict[str, Any], deletions: bool, model: Any = None) -> Versi
     deleted = deletions and value is None and "exists" not in row
     author, expires, idle = row.get("author"), row.get("expires"), row.get("idle")
     return Version(key, row["time"] + 0, value, model, deleted, author, expires, idle)
+
+
+def recent_json(table: TableName, key: Key) -> Any:
+    """The value that a row had when it was last read, if the spelling of its numbers matters."""
+    recent = table._recent()
+    found = recent.find(table.name, key_text(key_bytes(key))) if recent else None
+    if isinstance(found, Blob):
+        return decode(found, spelled=True) if has_spelling(found.data) else None
+    if found is None or not has_spelling(found):
+        return None
+    row = from_json(found.decode(), spelled=True)
+    return decode(blob_of(row), spelled=True) if row.get("encoded") else row.get("value")

@@ -3,6 +3,8 @@
 import { Invalid } from "./errors.js";
 import { RANGE, bounds, compare, isEmpty, keyBytes, keyMember, rowMembers, utf8 } from "./keys.js";
 import { encodeValue } from "./model.js";
+import { textRead } from "./recent.js";
+import { keepSpelling } from "./spelling.js";
 import { Binary, checkOptions, conditionOf, expiryOf } from "./values.js";
 import { mergePatchOf, patchOf, suffixOf, whole } from "./values.js";
 
@@ -94,9 +96,9 @@ function encode({ op, table, key, content, expires, create, sum, condition }) {
 
 /**
  * @param {Router} router @param {(Op | RangeOp)[]} ops @param {number | undefined} condition
- * @param {Limit} limit @param {string} [id]
+ * @param {Limit} limit @param {string} [id] @param {string} [prefer] The `Prefer` header.
  */
-export async function commit(router, ops, condition, limit, id) {
+export async function commit(router, ops, condition, limit, id, prefer) {
   if (ops.length === 0 || ops.length > OPS_MAX) {
     throw new Invalid(`a batch needs 1 to ${OPS_MAX} operations, but this one has ${ops.length}`);
   }
@@ -110,7 +112,7 @@ export async function commit(router, ops, condition, limit, id) {
   if (body.length > BYTES_MAX) {
     throw new Invalid(`the batch has ${body.length} bytes; the limit is ${BYTES_MAX}`);
   }
-  const headers = { "content-type": "application/json", "condition-txclock": condition };
+  const headers = { "content-type": "application/json", "condition-txclock": condition, prefer };
   const call = { method: "POST", path: "/batch-write", headers, body };
   const hash = router.hashOf(ops[0].table, "keys" in ops[0] ? ops[0].keys.start : ops[0].key);
   const { written } = await router.write(call, hash, limit, id);
@@ -186,7 +188,8 @@ export class Batch {
    */
   put(table, key, value, options = {}) {
     const expires = expiryOf(checkOptions(options, "expires").expires);
-    const content = encodeValue(checkTable(table), value);
+    const encoded = encodeValue(checkTable(table), value);
+    const content = keepSpelling(encoded, value, textRead(table, key));
     return this.#push("update", table, key, { content, expires });
   }
 

@@ -6,6 +6,7 @@
 
 import { captureMicros } from "./dates.js";
 import { Decode, Invalid } from "./errors.js";
+import { noteRead } from "./recent.js";
 import { findRetained, restore, retain, roundNumbers } from "./retained.js";
 import { RawJson, contentOf, valueOf } from "./values.js";
 
@@ -73,7 +74,9 @@ async function applyModel(model, input, table) {
  * @template {{key: Key, value: unknown}} R
  * @param {TableName} table @param {R} row @returns {Promise<R>}
  */
-export async function decodeRow({ name, model }, row) {
+export async function decodeRow(table, row) {
+  const { name, model } = table;
+  noteRead(table, row);
   if (!model || row.value === undefined) return row;
   const { value, issues } = await applyModel(model, row.value, name);
   if (!issues) return { ...row, value };

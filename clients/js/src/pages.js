@@ -3,6 +3,7 @@
 import { Unusable, describe } from "./errors.js";
 import { parse } from "./json.js";
 import { query, textOf } from "./keys.js";
+import { TERMINATED_LINES } from "./pool.js";
 import { parseRow } from "./values.js";
 
 /** @import { RangeOp } from "./batch.js" */
@@ -21,11 +22,16 @@ export async function readPage(router, { table, keys }, params, given, limit) {
   const names = own.split("&").map(nameOf);
   const kept = params.split("&").filter((param) => !names.includes(nameOf(param)));
   const path = `${table.path}?${[...kept, own].join("&")}`;
-  const call = { method: "GET", path, headers: { accept: "application/x-ndjson" } };
+  const call = { method: "GET", path, headers: { accept: TERMINATED_LINES } };
   const response = await router.ask(call, router.partitionOf(table, keys), limit);
   if (response.status !== 200) throw response.error();
   const [readTime, keysOnly] = [response.time("read-txclock"), kept.includes("keys=")];
-  const lines = textOf(response.body).split("\n").filter(Boolean);
+  const text = textOf(response.body);
+  const isTerminated = text === "\n" || text.endsWith("\n\n");
+  if (response.header("content-type") === TERMINATED_LINES && !isTerminated) {
+    throw new Unusable("a page of rows is incomplete; a proxy may have cut it short");
+  }
+  const lines = text.split("\n").filter(Boolean);
   return {
     readTime,
     rows: lines.map((line) => rowIn(line, readTime, keysOnly)),

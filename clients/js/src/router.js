@@ -13,6 +13,7 @@ import { anchorOf, partitionKey, randomId, rowHash } from "./hash.js";
 import { Scopes } from "./joining.js";
 import { bounds, without } from "./keys.js";
 import { findAdminPort } from "./ports.js";
+import { RecentTexts } from "./recent.js";
 import { Topology } from "./topology.js";
 import { Backoff, Semaphore, now, sleep } from "./waiting.js";
 
@@ -79,6 +80,7 @@ export class Router {
   scopes = new Scopes();
   /** @type {Set<Claim>} */
   claims = new Set();
+  recentTexts = new RecentTexts();
   #contacts;
   #adminUrl;
   #permits;

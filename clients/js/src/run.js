@@ -187,14 +187,14 @@ export class Run {
     );
   }
 
-  /** @returns {Promise<"committed" | "conflict" | "unproven">} */
-  async commit() {
+  /** @param {string} [claim] @returns {Promise<"committed" | "conflict" | "unproven">} */
+  async commit(claim) {
     if (!this.torn) await this.#resolve();
     if (this.torn) return "conflict";
     if (this.buffer.isEmpty) return (await this.#isCurrent()) ? "committed" : "unproven";
     for (const hold of this.#holds) hold.part = (await hold.narrow?.()) ?? hold.part;
     try {
-      await commit(this.router, ...this.#batch(), this.limit);
+      await commit(this.router, ...this.#batch(), this.limit, undefined, claim);
       return "committed";
     } catch (error) {
       if (error instanceof Stale) return "conflict";

@@ -6,6 +6,7 @@ import { Invalid, Unavailable, describe } from "./errors.js";
 import { parse } from "./json.js";
 import { bounds, compare, keyBytes, query } from "./keys.js";
 import { decodeRow } from "./model.js";
+import { noteRead } from "./recent.js";
 import { TERMINATED_LINES } from "./pool.js";
 import { scanIn } from "./range-reads.js";
 import { settledTime } from "./reads.js";
@@ -160,6 +161,7 @@ export class Scan {
       for await (const rows of merge(sources)) {
         for (const row of rows) {
           signal?.throwIfAborted();
+          if (!this.#table.model) noteRead(this.#table, row);
           yield /** @type {R} */ (this.#table.model ? await decodeRow(this.#table, row) : row);
           if (--left === 0) return;
         }

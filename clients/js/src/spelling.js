@@ -11,6 +11,9 @@ import { RawJson, jsonOf } from "./values.js";
 
 const RESPELLED = /(?:^|[\s:,[])-?(?:0\.0{6}\d+|\d+\.\d*0|[\d.]+e[+-]?\d+|(?<=-)0)(?:$|[\s,}\]])/i;
 
+/** Whether JSON text may have such a number. @param {string} text */
+export const hasSpelling = (text) => RESPELLED.test(text);
+
 /** @param {string} _ @param {unknown} value @param {{source?: string}} [context] */
 function reviveSpelled(_, value, context) {
   if (typeof value !== "number" || !context?.source) return value;
@@ -61,7 +64,7 @@ function respelled(value, spellings) {
  * @returns {Content | Promise<Content>}
  */
 export function keepSpelling(encoded, value, storedText) {
-  if (storedText === undefined || !RESPELLED.test(storedText)) return encoded;
+  if (storedText === undefined || !hasSpelling(storedText)) return encoded;
   const spellings = unchangedIn(value, parseSpelled(new RawJson(storedText)));
   if (!spellings) return encoded;
   /** @param {Content} content */

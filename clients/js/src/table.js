@@ -10,6 +10,7 @@ import { checkModel, decodeRow, encodeValue } from "./model.js";
 import { Query } from "./query.js";
 import { countIn } from "./range-reads.js";
 import { read, readCount, readLatest, readMany, settledTime } from "./reads.js";
+import { textRead } from "./recent.js";
 import { Scan } from "./scan.js";
 import { createIndex, dropIndex } from "./schema.js";
 import { keepSpelling } from "./spelling.js";
@@ -84,6 +85,7 @@ export class Table {
    */
   constructor(router, name, model) {
     this.#router = router;
+    router.recentTexts.attach(this);
     /** The validator of the values. @readonly */
     this.model = checkModel(model);
     /** The ID, if the table was not given by name. @readonly */
@@ -132,7 +134,8 @@ export class Table {
    * @param {K} key @param {T | Input | RawJson} value @param {WriteOptions} [options]
    */
   async put(key, value, options = {}) {
-    const content = keepSpelling(encodeValue(this, value), value, Object(options?.unchanged).text);
+    const text = Object(options?.unchanged).text ?? textRead(this, key);
+    const content = keepSpelling(encodeValue(this, value), value, text);
     return this.#replace("PUT", key, content, options);
   }
 

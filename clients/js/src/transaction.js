@@ -3,7 +3,9 @@
 // Exponential backoff alone favours new transactions, so the pauses shrink again with age. After
 // two conflicts, an attempt also claims what the previous one has read, and the client's younger
 // transactions wait before they write to it. As in wait-die locking (Rosenkrantz et al., 1978), age
-// orders the waits, so there is no deadlock.
+// orders the waits, so there is no deadlock. An old transaction asks the server for a claim, which
+// makes all clients wait. It does not while commits are slow, because claims would add to an
+// overload.
 
 import { addition, checkTable, jsonPatching, merging, rangeDeletion } from "./batch.js";
 import { Contention, HistoryGone } from "./errors.js";
@@ -11,6 +13,7 @@ import { RANGE, bounds, keyBytes } from "./keys.js";
 import { decodeRow, encodeValue } from "./model.js";
 import { Query } from "./query.js";
 import { countIn } from "./range-reads.js";
+import { textRead } from "./recent.js";
 import { positive } from "./router.js";
 import { Run } from "./run.js";
 import { Scan } from "./scan.js";
@@ -43,6 +46,12 @@ const PAUSE_MAX = 1000;
 /** Over this many ms, a transaction's pauses shrink to the fraction `YOUTH_MIN`. */
 const OLD_AGE = 5000;
 const YOUTH_MIN = 0.01;
+/** The ms that a claim on the server allows for the pause and the commit. */
+const CLAIM_MARGIN = 250;
+const CLAIM_AGE = 2000;
+/** A transaction claims if its attempt, or its age, is as long as so many commits. */
+const SLOW_COMMITS = 4;
+const STARVED_COMMITS = 100;
 /** After so many attempts, a snapshot that leaves the history is the caller's problem. */
 const OVERTAKEN_TRIES = 16;
 /** A retry just before the timeout gets this many ms, so that its outcome is known. */
@@ -129,7 +138,8 @@ export class Transaction {
   put(table, key, value, options = {}) {
     const expires = expiryOf(checkOptions(options, "expires").expires);
     const encoded = encodeValue(checkTable(table), value);
-    const content = keepSpelling(encoded, value, this.#run.textRead([table, keyBytes(key)]));
+    const text = this.#run.textRead([table, keyBytes(key)]) ?? textRead(table, key);
+    const content = keepSpelling(encoded, value, text);
     this.#write("update", table, key, { content, expires });
   }
 
@@ -209,6 +219,29 @@ async function giveWay(run, ticket, { deadline, signal }) {
   await sleep((deadline - now()) / 2, signal, (wake) => ends.then(wake));
 }
 
+/** Decides when a transaction asks the server for a claim. */
+class ServerClaim {
+  #id = "";
+  /** The length that the last commit has asked for, and the duration of that commit. */
+  millis = 0;
+  commit = Infinity;
+
+  /**
+   * The `Prefer` header of the next commit, which claims its rows after a conflict or ends a claim.
+   * @param {{took: number, age: number, oldAge: number, left: number}} times
+   */
+  plan({ took, age, oldAge, left }) {
+    const hadClaim = this.millis > 0;
+    const isLosing = SLOW_COMMITS * this.commit < took || STARVED_COMMITS * this.commit < age;
+    // The server may need twice that time to grant it.
+    const millis = Math.floor(Math.min(2 * took + CLAIM_MARGIN, Math.max(left, 0) / 2));
+    this.millis = isLosing && age >= Math.min(oldAge, CLAIM_AGE) ? millis : 0;
+    if (this.millis === 0 && !hadClaim) return undefined;
+    this.#id ||= crypto.getRandomValues(new Uint32Array(2)).join("-");
+    return `claim=${this.#id}; millis=${this.millis}`;
+  }
+}
+
 /**
  * @template R
  * @param {Router} router @param {(tx: Transaction) => R | Promise<R>} body
@@ -221,6 +254,8 @@ export async function transact(router, body, options) {
   if (router.scopes.mayEnclose) {
     await router.scopes.forbid("another transaction", limit, "pass tx to the inner function");
   }
+  const oldAge = Math.min(timeout / 4, OLD_AGE);
+  const serverClaim = new ServerClaim();
   let settled = false;
   /** @type {Run | undefined} */
   let previous;
@@ -237,9 +272,14 @@ export async function transact(router, body, options) {
     try {
       const value = await router.scopes.inside(run, () => body(new Transaction(run)));
       run.done = true;
-      await giveWay(run, ticket, limit);
+      const [took, age, left] = [now() - begun, now() - created, limit.deadline - now()];
+      const prefer = serverClaim.plan({ took, age, oldAge, left });
+      // It must not wait for a transaction that the server delays because of its claim.
+      if (!prefer) await giveWay(run, ticket, limit);
       outcome = "undecided";
-      outcome = await run.commit();
+      const sent = now();
+      outcome = await run.commit(prefer);
+      serverClaim.commit = now() - sent;
       if (outcome === "committed") return value;
     } catch (error) {
       // Ignore an error caused by an inconsistent snapshot.
@@ -255,9 +295,10 @@ export async function transact(router, body, options) {
     settled ||= outcome === "unproven";
     if (outcome === "unproven") continue;
     if (number >= tries || now() >= limit.deadline) throw new Contention(number);
+    if (serverClaim.millis > 0) continue;
     // A browser's clock may be too coarse to measure an attempt.
     const longest = Math.min(Math.max(now() - begun, 1) * 2 ** number, PAUSE_MAX);
-    const youth = Math.max(1 - (now() - created) / Math.min(timeout / 4, OLD_AGE), YOUTH_MIN);
+    const youth = Math.max(1 - (now() - created) / oldAge, YOUTH_MIN);
     const pause = new Backoff(longest * youth).next();
     await sleep(Math.min(pause, limit.deadline - now()), limit.signal);
   }

@@ -2,6 +2,7 @@
 
 import assert from "node:assert/strict";
 import { test } from "node:test";
+import { setTimeout } from "node:timers/promises";
 import { RawJson, connect } from "../src/index.js";
 import { cell, solo } from "./peers.js";
 
@@ -273,6 +274,20 @@ test("ranges on one server", async (t) => {
     await rivals[2].end;
     const [a, b] = await rooms.getMany(["r/a", "r/b"]);
     assert.ok(b.value === 3 && b.time < a.time);
+  });
+
+  await t.test("a slow transaction commits although another client keeps writing", async () => {
+    const writes = [];
+    await db.transact(async (tx) => {
+      await tx.count(rooms);
+      // The write conflicts, unless the server makes it wait.
+      writes.push(theirs.add("r/c", 1));
+      await Promise.race([writes.at(-1), setTimeout(500)]);
+      tx.put(rooms, "r/d", writes.length);
+    }, { timeout: 120_000 });
+    await Promise.all(writes);
+    const [c, d] = await rooms.getMany(["r/c", "r/d"]);
+    assert.deepEqual([c.value, d.value], [writes.length, writes.length]);
   });
 });
 

@@ -117,6 +117,15 @@ test("a scan that ends without its blank line is resumed", async (t) => {
   assert.equal(peer.asked[0].headers.accept, headers["content-type"]);
 });
 
+test("a page that ends without its blank line is rejected", async (t) => {
+  const headers = { "content-type": "application/x-ndjson; end=blank-line", "read-txclock": 9 };
+  const bodies = [lines(["a", 1]), `${lines(["a", 1])}\n`];
+  const peer = await stage(t, () => ({ status: 200, headers, body: bodies.shift() }));
+  const query = (await connect(peer.address)).table("t").query("n", { is: 1 });
+  await assert.rejects(query.toArray(), { name: "Unusable" });
+  assert.equal((await query.toArray()).length, 1);
+});
+
 test("a reverse scan resumes below its last row, and follows links to its limit", async (t) => {
   const answers = [
     { body: lines(["d", 1]), broken: true },

@@ -184,3 +184,23 @@ test("an unchanged number keeps its spelling", async (t) => {
     assert.equal((await table.get("k")).text, expected);
   }
 });
+
+test("a plain put keeps the spelling of the numbers that were read", async (t) => {
+  const db = await connect((await solo(t)).http);
+  const table = db.table(1);
+  const text = (n) => `{"n":${n},"p":19.90,"l":[1.0,-0.0]}`;
+  const reads = [() => table.get("k"), async () => (await table.getMany(["k"]))[0]];
+  for (const read of [...reads, () => table.scan().first()]) {
+    for (const put of [
+      (value) => db.table(1).put("k", value),
+      (value) => db.batch().put(table, "k", value).commit(),
+    ]) {
+      await table.put("k", new RawJson(text(1)));
+      await put({ ...(await read()).value, n: 2 });
+      assert.equal((await table.get("k")).text, text(2));
+      await table.put("k", new RawJson('{"p":19.9}'));
+      await put((await read()).value);
+      assert.equal((await table.get("k")).text, '{"p":19.9}');
+    }
+  }
+});

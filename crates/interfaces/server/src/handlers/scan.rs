@@ -35,8 +35,8 @@ const TEXT_RESERVED_BYTES: usize = 2 * CHUNK_BYTES;
 const NO_MEMORY: &str = "there is not enough request memory for the next rows; retry later";
 /// The memory charged for a scan: one chunk as rows and one as text, plus a margin.
 const SCAN_RESERVED_BYTES: usize = 4 * CHUNK_BYTES;
-/// The media type of a stream that proves its end with a blank line. A proxy that speaks HTTP/1.0
-/// to the server turns a broken connection into a complete response.
+/// The media type of rows that prove their end with a blank line. A proxy that speaks HTTP/1.0 to
+/// the server turns a broken connection into a complete response.
 const TERMINATED_LINES: &str = "application/x-ndjson; end=blank-line";
 /// A page ends once it reaches this size, regardless of its row limit.
 pub(crate) const PAGE_BYTES_MAX: usize = 16 << 20;
@@ -272,7 +272,7 @@ pub async fn respond(
         Rows::Table(scan) => scan.until(),
         Rows::Index(scan) => scan.until(),
     };
-    let is_terminated = shape.limit.is_none() && !shape.counts && headers.wants_terminated_lines();
+    let is_terminated = !shape.counts && headers.wants_terminated_lines();
     let writer =
         Writer { clip: shape.clip, is_terminated, ..Writer::new(format, view.authors(), shape.keys_only) };
     let counted = |count: u64| whole(JSON, format!("{{\"count\":{count}}}\n"));

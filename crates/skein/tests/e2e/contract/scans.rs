@@ -54,7 +54,7 @@ fn a_scan_of_nothing_is_an_empty_array_or_no_lines() {
 }
 
 #[test]
-fn a_stream_ends_with_a_blank_line_if_the_client_asks_for_it() {
+fn a_stream_or_a_page_ends_with_a_blank_line_if_the_client_asks_for_it() {
     let (table, media_type) = (Table::new(), "application/x-ndjson; end=blank-line");
     let scan = |query: &str| {
         table.solo.ask("GET", &format!("{}?{query}", table.path()), &[("Accept", media_type)], "")
@@ -62,11 +62,8 @@ fn a_stream_ends_with_a_blank_line_if_the_client_asks_for_it() {
     assert_eq!(scan("").text(), "\n");
     table.put("a", "1");
     let (stream, page) = (scan(""), scan("limit=5"));
-    assert_eq!(
-        (stream.said("content-type"), page.said("content-type")),
-        (media_type, "application/x-ndjson")
-    );
-    assert_eq!(stream.text(), format!("{}\n", page.text()));
+    assert_eq!((stream.said("content-type"), page.said("content-type")), (media_type, media_type));
+    assert!(stream.text() == page.text() && page.text().ends_with("}\n\n"), "{page:?}");
 }
 
 #[test]

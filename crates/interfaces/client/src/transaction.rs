@@ -32,7 +32,7 @@ use crate::error::Error;
 use crate::ranges::after_key;
 use crate::rows::{Row, Table};
 use bytes::Bytes;
-use claims::Footprint;
+use claims::{Footprint, ServerClaim};
 use enclosing::CURRENT;
 use skein_model::{KeyRange, Patch, TxClock, Value, locked};
 use std::collections::{BTreeMap, BTreeSet};
@@ -43,9 +43,8 @@ use writes::{Writes, needs_stored, visible};
 
 /// The maximum backoff.
 const PAUSE_MAX: Duration = Duration::from_secs(1);
-/// The age at which a transaction is old, unless its timeout is short. Its backoff has then shrunk
-/// to the minimum, and it asks the server for a [claim](claims).
-const OLD_AGE_MAX: Duration = Duration::from_secs(2);
+/// The age at which a transaction's backoff has shrunk to its minimum, unless its timeout is short.
+const OLD_AGE_MAX: Duration = Duration::from_secs(5);
 /// No retry begins this close to the deadline, because its outcome could remain unknown.
 const RUN_TIME_MIN: Duration = Duration::from_secs(1);
 /// The first run that [claims] what the previous run has read.
@@ -85,8 +84,6 @@ pub(crate) struct Run {
     /// Orders the client's transactions by age.
     ticket: u64,
     started: Instant,
-    /// When the transaction becomes old. `None` in its first run.
-    old_at: Option<Instant>,
     deadline: Instant,
     max_age: Duration,
     /// Whether to read at a settled timestamp, which covers the acknowledged writes of all cohorts.
@@ -236,6 +233,7 @@ impl Client {
         let deadline = self.deadline();
         let (begun, timeout) = (Instant::now(), self.deadline);
         let old_age = OLD_AGE_MAX.min(timeout / 4);
+        let mut server_claim = ServerClaim::new(begun, old_age);
         let last_retry = deadline - RUN_TIME_MIN.min(timeout / 10);
         let (ticket, mut footprint) = (self.inner.next_number(), Footprint::new());
         let mut tries = options.tries.max(1);
@@ -249,7 +247,6 @@ impl Client {
                 outer: enclosing::current(),
                 ticket,
                 started,
-                old_at: (1 < number).then_some(begun + old_age),
                 deadline,
                 max_age,
                 settled,
@@ -261,7 +258,7 @@ impl Client {
             let came = CURRENT.scope(run.clone(), running).await;
             run.state().done = true;
             let overtaken = match came {
-                Ok(value) => match run.commit().await {
+                Ok(value) => match run.commit(&mut server_claim).await {
                     Ok(()) => return Ok(value),
                     Err(overtaken) => Some(overtaken),
                 },
@@ -286,8 +283,8 @@ impl Client {
                 None => {}
             }
             if number < tries {
-                let until =
-                    Instant::now() + jitter(backoff(number, started.elapsed(), begun.elapsed(), old_age));
+                let pause = jitter(backoff(number, started.elapsed(), begun.elapsed(), old_age));
+                let until = Instant::now() + if server_claim.is_requested { Duration::ZERO } else { pause };
                 if last_retry <= until {
                     break;
                 }

@@ -16,10 +16,40 @@ use tokio::time::{Instant, timeout_at};
 /// What a claim on the server allows for the backoff and the commit.
 const MARGIN: Duration = Duration::from_millis(250);
 
-/// The `Prefer` header that claims a batch's rows after a conflict, for a run like one that `took`
-/// this long. The server may need twice that time to grant it, which must fit into the time `left`.
-pub(super) fn preference(client: &str, ticket: u64, took: Duration, left: Duration) -> String {
-    format!("claim={client}-{ticket}; millis={}", (2 * took + MARGIN).min(left / 2).as_millis())
+/// The age from which a transaction asks the server for a claim, unless its timeout is short.
+const CLAIM_AGE_MAX: Duration = Duration::from_secs(2);
+/// A transaction asks only if its run, or its age, is as long as so many commits. While commits are
+/// slow, claims would add to an overload.
+const SLOW_COMMITS: u32 = 4;
+const STARVED_COMMITS: u32 = 100;
+
+/// Decides when a transaction asks the server for a claim.
+pub(super) struct ServerClaim {
+    begun: Instant,
+    age_min: Duration,
+    /// The duration of the last commit.
+    pub(super) commit: Option<Duration>,
+    /// Whether the last commit has asked for a claim.
+    pub(super) is_requested: bool,
+}
+
+impl ServerClaim {
+    pub(super) fn new(begun: Instant, old_age: Duration) -> ServerClaim {
+        ServerClaim { begun, age_min: old_age.min(CLAIM_AGE_MAX), commit: None, is_requested: false }
+    }
+
+    /// How long the next commit claims its rows after a conflict, for a run that `took` this long.
+    /// Zero only ends the previous claim. The server may need twice that time to grant a claim,
+    /// which must fit into the time `left`.
+    pub(super) fn plan(&mut self, took: Duration, left: Duration) -> Option<Duration> {
+        let age = self.begun.elapsed();
+        let is_losing = self.commit.is_some_and(|it| SLOW_COMMITS * it < took || STARVED_COMMITS * it < age);
+        let had_claim = std::mem::replace(&mut self.is_requested, is_losing && self.age_min <= age);
+        match self.is_requested {
+            true => Some((2 * took + MARGIN).min(left / 2)),
+            false => had_claim.then_some(Duration::ZERO),
+        }
+    }
 }
 
 /// Ranges of rows.

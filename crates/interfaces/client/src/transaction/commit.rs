@@ -1,7 +1,7 @@
 //! The end of a run: a batch if it has written anything, and otherwise a validation of its reads.
 
 use super::writes::resolve;
-use super::{Name, Overtaken, Run, State, claims};
+use super::{Name, Overtaken, Run, ServerClaim, State};
 use crate::batch::{Batch, Kind, RangeKind, RangeOp};
 use crate::client::Client;
 use crate::error::Error;
@@ -97,7 +97,7 @@ fn depends_on_rows(error: &Error) -> bool {
 }
 
 impl Run {
-    pub(super) async fn commit(&self) -> Result<(), Overtaken> {
+    pub(super) async fn commit(&self, claim: &mut ServerClaim) -> Result<(), Overtaken> {
         let unevaluated = {
             let mut state = self.state();
             state.done = true;
@@ -118,14 +118,18 @@ impl Run {
         let Some(mut batch) = batch.map_err(failed)? else { return self.look_again().await };
         let (now, inner) = (Instant::now(), &self.client.inner);
         let left = self.deadline.saturating_duration_since(now);
-        if self.old_at.is_some_and(|old_at| old_at <= now) {
+        if let Some(length) = claim.plan(now - self.started, left) {
             // It must not wait for a transaction that the server delays because of this claim.
-            batch.claim = Some(claims::preference(&inner.name, self.ticket, now - self.started, left));
+            batch.claim =
+                Some(format!("claim={}-{}; millis={}", inner.name, self.ticket, length.as_millis()));
         } else {
             let is_written = |table: &Table, keys: &KeyRange| self.state().writes_into(table, keys);
             inner.claims.give_way(self.ticket, now + left / 2, is_written).await;
         }
-        match self.client.commit_by(&batch, self.deadline).await {
+        let sent = Instant::now();
+        let outcome = self.client.commit_by(&batch, self.deadline).await;
+        claim.commit = Some(sent.elapsed());
+        match outcome {
             Ok(_) => Ok(()),
             Err(error @ Error::Stale { .. }) => Err(Overtaken::By(error)),
             Err(error @ Error::Collision(_)) => match self.has_lost_a_race().await {

@@ -74,7 +74,9 @@ impl Claim {
 
     /// Makes other writes wait. Gives up if that takes too long, which only costs another attempt.
     pub(super) async fn acquire(&self, view: &View<'_>) {
-        let (Ok(cell), false) = (view.cell(), self.ranges.is_empty()) else { return };
+        let (Ok(cell), false) = (view.cell(), self.ranges.is_empty() || self.length.is_zero()) else {
+            return;
+        };
         let deadline = view.deadline().min(Instant::now() + 2 * self.length);
         // A wait for another claim uses up a part of this one, which is then renewed.
         for _ in 0..2 {

@@ -7,12 +7,14 @@ use serde_json::{Value, json};
 use skein_api::format::{moment, size};
 use skein_backup::source::{self, Request, Response, Source, SourceError};
 use skein_backup::{
-    BackupError, BackupStatus, Depth, Job, Key, Manifest, Plan, Repository, Target, Timeline,
+    BackupError, BackupStatus, Depth, Job, Key, Manifest, ManualTarget, Plan, Repository, Target, Timeline,
 };
 use skein_catalog::backups::BackupSchedule;
 use skein_cli::admin::{connection, parse, request};
+use skein_cli::args::AdminArgs;
 use skein_cli::args::backups::{BackupArgs, BackupVerb, RepositoryArgs, TargetArgs};
 use skein_cli::client::{Call, Connection, path_segment};
+use skein_cli::erase::Unrecorded;
 use skein_cli::error::{CliError, Exit};
 use skein_cli::output;
 use skein_cli::progress;
@@ -186,6 +188,35 @@ impl Source for Remote {
 
 fn random() -> u64 {
     getrandom::u64().expect("the system's random number generator is available")
+}
+
+/// Records the erasures up to a timestamp in the manual targets that this machine can reach.
+pub async fn record_erasures(args: &AdminArgs, until: TxClock) -> Result<Vec<Unrecorded>, CliError> {
+    let admin = connection(args, "cannot record the erasure in the backups")?;
+    let source = Remote { admin, rate: CopyRate::Unlimited, next_page: Instant::now().into() };
+    let unrecorded = |address, why| Unrecorded { awaited: ManualTarget::AWAITED, address, why };
+    let targets = match source.send(&Request::ManualTargets).await {
+        Ok(Response::ManualTargets(targets)) => targets,
+        Ok(_) => return Ok(vec![unrecorded(None, "the server's response is unexpected".to_owned())]),
+        Err(error) => return Ok(vec![unrecorded(None, error.to_string())]),
+    };
+    let mut failures = Vec::new();
+    for registered in targets.into_iter().filter(|target| target.recorded_until < until) {
+        let args = TargetArgs {
+            target: registered.address.clone(),
+            key_file: registered.key_file.clone().map(Into::into),
+        };
+        let recorded = async {
+            let (target, patience) = (&open(&args, false)?, Duration::from_secs(10));
+            Job { source: &source, target, random: &random, patience, progress: &|_| () }
+                .record_all_erasures(registered)
+                .await
+        };
+        if let Err(error) = recorded.await {
+            failures.push(unrecorded(Some(args.target), error.to_string()));
+        }
+    }
+    Ok(failures)
 }
 
 async fn create(

@@ -1,6 +1,7 @@
 //! The JSON bodies of the `/admin/tables` endpoints. Timestamps are microseconds since 1970.
 
 use serde::{Deserialize, Serialize};
+use skein_model::KeyRange;
 use std::collections::BTreeMap;
 
 /// The progress of a reclaim, summed over all peers.
@@ -73,6 +74,9 @@ pub struct RewindBody {
     /// counts them in `rows`.
     #[serde(default)]
     pub staged: u64,
+    /// The number of rows in the request that a restore has left out, because they are erased.
+    #[serde(default)]
+    pub erased: u64,
     /// If the request specified `expired`, the percent-encoded keys of the rows that cannot be
     /// restored because they would now violate a unique index.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -142,6 +146,26 @@ pub struct ErasedRangeBody {
     pub key: String,
     /// The exclusive upper bound, percent-encoded, or `None` at the end of the table.
     pub end: Option<String>,
+    /// The keys in words, such as `prefix "acme/"`.
+    pub description: String,
+}
+
+impl ErasedRangeBody {
+    /// The [description](ErasedRangeBody::description) of a range.
+    pub fn describe(keys: &KeyRange) -> String {
+        let quoted = |key: &[u8]| match str::from_utf8(key) {
+            Ok(text) => format!("{text:?}"),
+            Err(_) => format!("\"{}\"", key.escape_ascii()),
+        };
+        let start = quoted(&keys.start);
+        match &keys.end {
+            _ if *keys == KeyRange::ALL => "all rows".to_owned(),
+            _ if *keys == KeyRange::of_key(&keys.start) => format!("key {start}"),
+            _ if *keys == KeyRange::of_prefix(&keys.start) => format!("prefix {start}"),
+            Some(end) => format!("keys from {start} to before {}", quoted(end)),
+            None => format!("keys from {start}"),
+        }
+    }
 }
 
 impl ErasureBody {
@@ -152,11 +176,7 @@ impl ErasureBody {
 
     /// Describes what was erased.
     pub fn subject(&self) -> String {
-        let describe = |ErasedRangeBody { table, key, end }: &ErasedRangeBody| match end {
-            Some(end) => format!("{table} from \"{key}\" to before \"{end}\""),
-            None if key.is_empty() => format!("all of {table}"),
-            None => format!("{table} from \"{key}\""),
-        };
+        let describe = |range: &ErasedRangeBody| format!("{} of {}", range.description, range.table);
         match self.ranges.is_empty() {
             true => "former secrets or history".to_owned(),
             false => Vec::from_iter(self.ranges.iter().map(describe)).join(", "),

@@ -9,10 +9,11 @@ mod erased;
 pub use erased::ErasedHistory;
 
 use crate::anchor::place;
+use crate::binary::to_value;
 use crate::system_tables::{ERASURE_PROGRESS, ERASURES};
 use crate::{
-    Attachment, CellId, ContentType, KeyRange, Origin, RangeAction, RangeOp, RowOp, Slice, TableId, TxClock,
-    Value, WriteOp, row_hash,
+    Attachment, CellId, KeyRange, Origin, RangeAction, RangeOp, RowOp, Slice, TableId, TxClock, Value,
+    WriteOp, row_hash,
 };
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -96,11 +97,6 @@ pub struct ErasureStatus {
     pub notes: Vec<String>,
     /// The [holders](Erasure::holders) that can no longer be asked, and may still have the rows.
     pub unconfirmed: Vec<String>,
-}
-
-fn to_value(record: &impl Serialize) -> Value {
-    // Writing to memory cannot fail.
-    Value { content_type: ContentType::binary(), bytes: postcard::to_vec(record).unwrap_or_default().into() }
 }
 
 /// Lets an operation use the disk space that is reserved for freeing space.

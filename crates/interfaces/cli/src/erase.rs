@@ -11,6 +11,7 @@ use crate::{output, progress};
 use clap::{ArgGroup, Args};
 use http::Method;
 use skein_api::tables::ErasureBody;
+use skein_model::TxClock;
 use std::ffi::OsString;
 use std::io::{self, IsTerminal as _};
 use std::time::{Duration, Instant};
@@ -27,8 +28,9 @@ Examples:
   skein erase users --key ann
   skein erase --list --wait
 
-The rows and all their past versions become unreadable at once, and then leave the disks, the other
-cells of a replication group and the backups. This cannot be undone.";
+The rows and all their past versions become unreadable at once, and then leave the disks and the
+other cells of a replication group. This cannot be undone. Each backup target records the erasure,
+so that no restore returns the rows; this command writes to the targets of `skein backup create`.";
 
 /// Arguments of `skein erase`.
 #[derive(Debug, Args)]
@@ -49,10 +51,10 @@ pub struct EraseArgs {
     /// Erase nothing, and list the earlier erasures
     #[arg(long, group = "rows")]
     list: bool,
-    /// Wait until the data has left all disks
+    /// Wait until the data has left all disks, and all backup targets have recorded the erasure
     #[arg(long)]
     wait: bool,
-    /// Do not ask for confirmation
+    /// Do not ask for confirmation. A script needs this flag only with --all
     #[arg(long, short)]
     yes: bool,
     /// Print JSON
@@ -84,8 +86,35 @@ impl EraseArgs {
     }
 }
 
-/// Runs `skein erase`.
+/// A backup target in which this command could not record an erasure.
+pub struct Unrecorded {
+    /// The start of the text with which an erasure's status names such targets.
+    pub awaited: &'static str,
+    /// The target, or `None` if the targets could not be listed.
+    pub address: Option<String>,
+    /// The cause.
+    pub why: String,
+}
+
+impl Unrecorded {
+    /// Whether an erasure waits for nothing but this target and similar ones.
+    fn blocks(&self, erasure: &ErasureBody) -> bool {
+        matches!(&erasure.waiting_for[..], [only]
+            if only.starts_with(self.awaited) && self.address.as_ref().is_none_or(|it| only.contains(it)))
+    }
+}
+
+/// Runs `skein erase` without writing to any backup target.
 pub async fn run(args: EraseArgs) -> Result<Exit, CliError> {
+    run_with(args, async |_: &AdminArgs, _| Ok(Vec::new())).await
+}
+
+/// Runs `skein erase`. `record` writes the erasures up to a timestamp to the backup targets that no
+/// server writes to.
+pub async fn run_with(
+    args: EraseArgs,
+    record: impl AsyncFnOnce(&AdminArgs, TxClock) -> Result<Vec<Unrecorded>, CliError>,
+) -> Result<Exit, CliError> {
     let (range, rows) = args.rows()?;
     let what =
         &if args.list { "cannot list the erasures".to_owned() } else { format!("cannot erase {rows}") };
@@ -108,6 +137,16 @@ pub async fn run(args: EraseArgs) -> Result<Exit, CliError> {
         vec![parse(&request(&mut admin, &args.admin, what, call).await?, what)?]
     };
     let awaited = Vec::from_iter(erasures.iter().map(|erasure| args.wait && erasure.is_running()));
+    let needs_record = |erasure: &&ErasureBody| erasure.is_running() && (args.wait || !args.list);
+    let unrecorded = match erasures.iter().filter(needs_record).map(|erasure| erasure.time).max() {
+        Some(time) => record(&args.admin, TxClock(time)).await?,
+        None => Vec::new(),
+    };
+    for Unrecorded { address, why, .. } in &unrecorded {
+        if let Some(address) = address {
+            output::err(format_args!("warning: cannot record the erasure in {address}: {why}"));
+        }
+    }
     if args.wait {
         let mut stops = Stops::listen();
         tokio::select! {
@@ -116,7 +155,7 @@ pub async fn run(args: EraseArgs) -> Result<Exit, CliError> {
                 output::err("the erasure continues; `skein erase --list` shows its progress");
                 return Ok(exit);
             }
-            waited = wait(&mut admin, &args, &mut erasures) => waited?,
+            waited = wait(&mut admin, &args, &mut erasures, &unrecorded) => waited?,
         }
     }
     for erasure in &erasures {
@@ -126,6 +165,13 @@ pub async fn run(args: EraseArgs) -> Result<Exit, CliError> {
             describe(erasure)
         });
     }
+    let blocked =
+        |erasure| unrecorded.iter().find(|it| args.wait && it.blocks(erasure)).map(|it| (erasure, it));
+    if let Some((erasure, target)) = erasures.iter().find_map(blocked) {
+        return Err(CliError::new(Exit::Failed, "a restore can still return the rows")
+            .because(&target.why)
+            .next(format!("the erasure waits for {}", erasure.waiting_for.concat())));
+    }
     if erasures.iter().zip(awaited).any(|(erasure, is_awaited)| is_awaited && !erasure.done) {
         return Err(CliError::new(Exit::Failed, "the rows may remain in other cells")
             .because("the group changed before those cells confirmed the erasure")
@@ -134,15 +180,18 @@ pub async fn run(args: EraseArgs) -> Result<Exit, CliError> {
     Ok(Exit::Done)
 }
 
-/// Updates the erasures until all of them have ended.
+/// Updates the erasures until each has ended, or waits only for an `unrecorded` target.
 async fn wait(
     admin: &mut Connection,
     args: &EraseArgs,
     erasures: &mut [ErasureBody],
+    unrecorded: &[Unrecorded],
 ) -> Result<(), CliError> {
     let what = "cannot tell whether the erasure is complete";
     let (spinner, mut responded) = (progress::spinner(""), Instant::now());
-    while let Some(erasure) = erasures.iter_mut().find(|erasure| erasure.is_running()) {
+    let can_advance =
+        |erasure: &ErasureBody| erasure.is_running() && !unrecorded.iter().any(|it| it.blocks(erasure));
+    while let Some(erasure) = erasures.iter_mut().find(|erasure| can_advance(erasure)) {
         tokio::time::sleep(LOOK_EVERY).await;
         let call = Call::new(Method::GET, format!("/admin/erasures/{}", erasure.id));
         let now: ErasureBody = match request(admin, &args.admin, what, call).await {

@@ -201,6 +201,7 @@ impl<'a> Changes<'a> {
         self.rows += body.rows;
         self.created += body.created;
         self.deleted += body.deleted;
+        self.erased += body.erased;
         self.triggers.extend(body.triggers.into_iter().filter(|_| body.rows != 0));
         self.duplicates.extend(body.duplicates);
         self.before.get_or_insert(body.before);

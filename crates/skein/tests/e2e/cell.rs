@@ -11,6 +11,7 @@ mod commands;
 mod dashboards;
 mod demo;
 mod erasure;
+mod erasure_traces;
 mod etcd;
 mod finding;
 mod geo;

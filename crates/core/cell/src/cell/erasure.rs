@@ -80,6 +80,12 @@ impl Cell {
         deadline: Instant,
     ) -> BoxFuture<'_, Result<Vec<Erasure>, RequestError>> {
         Box::pin(async move {
+            // Every erasure rewrites this row, so one read shows that there is none.
+            let latest =
+                self.read_boxed(ERASURE_PROGRESS, ErasureStatus::latest_key(), None, deadline).await?;
+            if since != TxClock::ZERO && (latest.value.is_none() || latest.time <= since) {
+                return Ok(Vec::new());
+            }
             let window = ScanWindow { pick: Pick::Latest, since, until: None };
             let request = ScanRequest { window, ..all_rows(ERASURES) };
             let mut rows = self.scan(request, deadline).await?.collect().await?;

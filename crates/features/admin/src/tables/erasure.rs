@@ -80,6 +80,7 @@ fn body(view: &View<'_>, erasure: &Erasure, status: ErasureStatus) -> ErasureBod
         table: schema.name_of(*table).map_or_else(|| table.to_string(), str::to_owned),
         key: encode(&keys.start).to_string(),
         end: keys.end.as_ref().map(|end| encode(end).to_string()),
+        description: ErasedRangeBody::describe(keys),
     };
     ErasureBody {
         id: erasure.id.to_string(),

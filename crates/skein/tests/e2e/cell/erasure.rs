@@ -136,7 +136,7 @@ fn erased_rows_are_unreadable_at_once_and_other_rows_keep_their_history() {
     assert_eq!(peer.get(&format!("/users?watch&since={first}")).status, 410);
     put("acme%2F2", "new");
     assert_eq!(keys(&peer, "/users?by=email&is=new"), ["acme/2"]);
-    assert!(peer.command(&["audit"]).contains("users from \"acme"));
+    assert!(peer.command(&["audit"]).contains("prefix \"acme/\" of users"));
 }
 
 #[test]

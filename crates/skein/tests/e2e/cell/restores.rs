@@ -2,6 +2,7 @@
 
 mod catalog;
 mod erasures;
+mod pending_ranges;
 mod ranges;
 mod rewinds;
 

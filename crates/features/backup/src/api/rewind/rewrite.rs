@@ -276,8 +276,7 @@ impl<'a> Rewrite<'a> {
             Err(problem) => self.give_up(problem).await?,
             Ok(()) => {}
         }
-        tracing::debug!(erased, "a restore has left out erased rows");
-        json_response(&self.body())
+        json_response(&RewindBody { erased, ..self.body() })
     }
 
     /// Works until the end.

@@ -6,6 +6,7 @@ use crate::cell::backup_watch::await_archive;
 use crate::cell::backups::{back_up, ends, files, path, restored, solo};
 use crate::support::peers::{Ground, Peer};
 use crate::support::shared::written;
+use crate::support::wire::ask;
 use crate::support::within;
 use serde_json::json;
 use std::path::Path;
@@ -43,9 +44,10 @@ fn no_restore_returns_erased_rows_or_their_events_and_other_rows_keep_their_hist
     ends(0, &["restore", &target, &control]);
     assert!(has_secret(&control));
 
-    erase(&old, &[]);
+    assert_eq!(ask(&old.server.admin, "POST", "/admin/erasures?tables=t&prefix=acme/", &[], b"").status, 202);
     // The cell omits the rows even before the target has recorded the erasure.
-    old.command(&["restore", &target, "--table", "t", "--as", "copy"]);
+    let output = old.command(&["restore", &target, "--table", "t", "--as", "copy"]);
+    assert!(output.contains("restored 1 row "), "{output}");
     assert_eq!(contents(&old, "/copy?keys"), json!({"other/1": null}));
     let again = written(&old.put("/t/acme%2F1", "2"));
     back_up(&old, &[&target, "--full"]);
@@ -122,4 +124,47 @@ fn a_purged_table_can_be_restored_to_an_earlier_timestamp() {
     back_up(&cell, &[&target]);
     cell.command(&["restore", &target, "--table", "t", "--as", "t", "--at", &at]);
     assert_eq!(contents(&cell, "/t"), json!({"a": 1}));
+}
+
+#[test]
+fn an_erasure_is_recorded_in_manual_targets_and_names_those_that_it_cannot_reach() {
+    let ground = Ground::new();
+    let [near, far, away, key] = ["near", "far", "away", "key"].map(|name| path(&ground, name));
+    let cell = solo(&path(&ground, "cell"), &[]);
+    cell.command(&["table", "create", "t"]);
+    fill(&cell, [("acme/1", SECRET), ("other/1", "bob")].map(|(key, name)| (key.into(), json!(name))));
+    ends(0, &["backup", "key", &key]);
+    let at = back_up(&cell, &[&near, "--key-file", &key]).1;
+    back_up(&cell, &[&far]);
+    // Another disk is mounted at the same path.
+    std::fs::rename(&far, &away).unwrap();
+    back_up(&cell, &[&far, "--full"]);
+
+    let admin = cell.server.admin_url();
+    let output = ends(1, &["erase", "t", "--prefix", "acme/", "--wait", "--url", &admin]);
+    assert!(
+        output.contains("erased prefix \"acme/\" of t") && !output.contains("has left the disks"),
+        "{output}"
+    );
+    assert!(output.contains(&format!("waits for the manual backup target {far} ")), "{output}");
+    assert_eq!(
+        contents(&restored(&ground, &near, at, &["--key-file", &key]), "/t"),
+        json!({"other/1": "bob"})
+    );
+
+    std::fs::remove_dir_all(&far).unwrap();
+    std::fs::rename(&away, &far).unwrap();
+    assert!(cell.command(&["erase", "--list", "--wait"]).contains("has left the disks"));
+    assert!(ends(0, &["restore", &far, &path(&ground, "new")]).contains("restored 1 row "));
+
+    assert!(has_secret(&far));
+    ends(1, &["backup", "prune", &far, "--erased"]);
+    back_up(&cell, &[&far, "--full"]);
+    ends(0, &["backup", "prune", &far, "--erased"]);
+    assert!(!has_secret(&far));
+    ends(0, &["backup", "verify", &far, "--read"]);
+
+    std::fs::remove_dir_all(&far).unwrap();
+    cell.command(&["backup", "forget", &far]);
+    cell.command(&["erase", "t", "--key", "other/1", "--wait"]);
 }

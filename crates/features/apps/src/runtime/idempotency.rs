@@ -440,7 +440,7 @@ impl Apps {
             if record.is_for(transaction) && !is_divergent {
                 let is_from_other_history = origin.site != state.home().site
                     || place.is_none_or(|(_, range)| range.indexed_after.is_none_or(|it| row.time <= it));
-                // The rows that a rolled-back cell fetches have later timestamps than their origins.
+                // The rows that a rolled-back cell fetches are newer than their origins.
                 let is_local = origin.time == row.time;
                 found.push(Found {
                     id,

@@ -1,5 +1,5 @@
-//! Tests that app transactions write to a replication group once, across a change of the writer and a
-//! restore.
+//! Tests that app transactions write to a replication group once, across a change of the writer and
+//! a restore.
 
 use super::world::{World, ended, eventually};
 use crate::support::{HttpResponse, http, put, run};

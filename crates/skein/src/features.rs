@@ -82,7 +82,9 @@ pub fn run(command: FeatureCommand) -> Result<Exit, CliError> {
         FeatureCommand::Backup(args) => crate::run(Box::pin(crate::backup::run(args))),
         FeatureCommand::Restore(args) => crate::restore::run(&args),
         FeatureCommand::Rewind(args) => crate::run(Box::pin(crate::restore::rewind(args))),
-        FeatureCommand::Erase(args) => crate::run(Box::pin(skein_cli::erase::run(args))),
+        FeatureCommand::Erase(args) => {
+            crate::run(Box::pin(skein_cli::erase::run(args, crate::backup::record_erasures)))
+        }
         FeatureCommand::App(args) => crate::run(Box::pin(skein_cli::apps::run(args))),
         FeatureCommand::Group(args) => crate::run(Box::pin(skein_cli::geo::run(args))),
     }

@@ -99,9 +99,6 @@ fn main() -> ExitCode {
         Command::Atlas(args) => run(Box::pin(atlas::run(args))),
         Command::Schema(args) => run(Box::pin(schema::run(args))),
         Command::Table(args) => run(Box::pin(table::run(args))),
-        Command::Feature(features::FeatureCommand::Erase(args)) => {
-            run(Box::pin(skein_cli::erase::run_with(args, backup::record_erasures)))
-        }
         Command::Feature(command) => features::run(command),
         Command::Job(args) => run(Box::pin(jobs::run(args))),
         Command::Drain(args) => run(Box::pin(peers::drain(args))),

@@ -104,14 +104,9 @@ impl Unrecorded {
     }
 }
 
-/// Runs `skein erase` without writing to any backup target.
-pub async fn run(args: EraseArgs) -> Result<Exit, CliError> {
-    run_with(args, async |_: &AdminArgs, _| Ok(Vec::new())).await
-}
-
 /// Runs `skein erase`. `record` writes the erasures up to a timestamp to the backup targets that no
 /// server writes to.
-pub async fn run_with(
+pub async fn run(
     args: EraseArgs,
     record: impl AsyncFnOnce(&AdminArgs, TxClock) -> Result<Vec<Unrecorded>, CliError>,
 ) -> Result<Exit, CliError> {

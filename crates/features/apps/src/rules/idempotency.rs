@@ -7,7 +7,7 @@
 use super::rows::{Due, RunPlace, number_of};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
-use skein_model::apps::{Ancestry, Provenance};
+use skein_model::apps::{Ancestry, Provenance, RecordKey};
 use skein_model::{TableId, Ttl, TxClock, Value};
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -93,12 +93,9 @@ impl PathMark {
 pub(crate) struct SeenRows(pub(crate) Vec<(TableId, Bytes, Option<Value>)>);
 
 impl SeenRows {
-    /// The start of the keys under which they are stored.
-    pub(crate) const KEY_PREFIX: [u8; 4] = [0xff; 4];
-
     /// The ID in the key of a transaction's rows.
     pub(crate) fn id(transaction: Provenance) -> u128 {
-        u128::from(u32::from_be_bytes(SeenRows::KEY_PREFIX)) << 96 | derive(transaction, &[b"rows"]).id
+        u128::from(u32::from_be_bytes(RecordKey::SEEN_ROWS_PREFIX)) << 96 | derive(transaction, &[b"rows"]).id
     }
 }
 

@@ -8,6 +8,7 @@ use crate::rules::idempotency::SeenRows;
 use crate::rules::rows::{Input, decode, trigger_event};
 use bytes::Bytes;
 use skein_cell::{ErasureStage, ErasureStep, RequestError, ScanRequest, ScanRow};
+use skein_model::apps::RecordKey;
 use skein_model::erasure::{Erasure, ErasureId, erase_row};
 use skein_model::system_tables::{APP_CHANGED_VALUES, APP_EVENTS, DEAD_LETTERS, IDEMPOTENCY_RECORDS};
 use skein_model::{CellVersion, Pick, RowOp, Slice, TableId, TxClock, WriteOp, locked};
@@ -90,7 +91,7 @@ impl Apps {
             row.time <= erasure.time
                 && seen.is_some_and(|seen| seen.0.iter().any(|(table, key, _)| erasure.covers(*table, key)))
         };
-        let request = with_prefix(IDEMPOTENCY_RECORDS, &SeenRows::KEY_PREFIX);
+        let request = with_prefix(IDEMPOTENCY_RECORDS, &RecordKey::SEEN_ROWS_PREFIX);
         self.remove_copies(self.find_copies(request, has_erased_row).await?, usize::MAX).await.map(drop)
     }
 

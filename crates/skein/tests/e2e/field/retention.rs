@@ -14,7 +14,7 @@ fn the_history_of_one_row_yields_and_other_history_stays() {
 #[test]
 #[ignore = "takes ten seconds or more; .ci/run includes it"]
 fn the_history_of_a_table_without_a_name_yields_too() {
-    only_this_history_yields("/table/9/a");
+    only_this_history_yields("/table/9?key=a");
 }
 
 fn only_this_history_yields(big: &'static str) {
@@ -29,7 +29,9 @@ fn only_this_history_yields(big: &'static str) {
     let first = [big, "/small/a", "/kept/a"].map(|row| (row, put(row, 0, 100).number("value-txclock")));
     assert_eq!(put("/small/a", 1, 100).status, 200);
     (1..30).for_each(|seed| assert_eq!(put("/kept/a", seed, 200_000).status, 200));
-    let read = |(row, time)| ask(&server.http, "GET", &format!("{row}?at={time}"), &[], b"").status;
+    let read = |(row, time): (&str, u64)| {
+        ask(&server.http, "GET", row, &[("Read-TxClock", &time.to_string())], b"").status
+    };
     // Write as much as the disk accepts, until the first version is gone.
     let mut seeds = 1..;
     within(|| {

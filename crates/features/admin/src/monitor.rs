@@ -4,6 +4,7 @@
 pub(crate) mod external;
 pub(crate) mod facts;
 mod history;
+mod keys;
 pub(crate) mod partitions;
 pub(crate) mod plan;
 pub(crate) mod query;

@@ -239,6 +239,12 @@ pub(crate) fn routes() -> Vec<Route> {
         Route::new(ADMIN, READ, &["/admin/status"], Needs::OneOf(&[Observe, Operate]), |r| Box::pin(status::status(r.view)))
             .summary("Get the status of the cell: its peers, cohorts, data moves and catalog.")
             .refreshes_catalog(),
+        Route::new(ADMIN, READ, &["/admin/partitions"], Needs::OneOf(&[Observe, Operate]), |r| {
+            Box::pin(async move { monitor::line(monitor::partitions::describe(r.view).await) })
+        })
+        .summary("List the largest and the busiest partitions.")
+        .label("status")
+        .refreshes_catalog(),
         Route::new(ADMIN, READ, &["/admin/jobs"], SEE, |r| Box::pin(jobs::list(r.view, r.query)))
             .summary("List the background jobs on one or all peers, with their progress and last error.")
             .parameters(&[JOBS_HOST]),

@@ -1,7 +1,6 @@
 //! `GET /admin/status`: the cell's status as JSON. The `skein` commands parse it with the same
 //! types.
 
-use crate::monitor::partitions;
 use skein_api::operating::{Diagnosis, diagnose};
 use skein_api::status::CellStatus;
 use skein_server::http::problem::{HttpResult, Kind, Problem};
@@ -14,17 +13,14 @@ struct StatusBody {
     diagnosis: Diagnosis,
     #[serde(flatten)]
     status: CellStatus,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    partitions: Option<serde_json::Value>,
     /// Whether this peer serves requests without credentials.
     open: bool,
 }
 
 pub(crate) async fn status(view: &View<'_>) -> HttpResult {
-    let monitor = view.cell()?.monitor();
-    let (status, partitions) = tokio::join!(monitor.status(view.deadline()), partitions::describe(view));
+    let status = view.cell()?.monitor().status(view.deadline()).await;
     let open = view.server_config().access != Access::Users && !view.catalog().access.has_users();
-    let body = StatusBody { diagnosis: diagnose(&status), status, partitions: partitions?, open };
+    let body = StatusBody { diagnosis: diagnose(&status), status, open };
     let body = serde_json::to_vec(&body);
     // Serialising strings, numbers and lists to JSON cannot fail.
     let body =

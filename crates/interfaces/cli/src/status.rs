@@ -22,8 +22,10 @@ pub async fn run(args: StatusArgs) -> Result<Exit, CliError> {
     let what = "cannot show the status";
     let mut admin = connection(&args.admin, what)?;
     let (status, json) = fetch_with_text(&mut admin, &args.admin, what).await?;
+    // Scripts poll with `--check`, and should not keep the cell counting rows.
+    let partitions = if args.check { None } else { partitions::fetch(&mut admin).await };
     if args.json {
-        output::out(json)
+        output::out(partitions::add_to_status(json, partitions))
     } else {
         output::verdict(diagnose(&status).well, render(&status).trim_end());
         if serde_json::from_str::<serde_json::Value>(&json).is_ok_and(|body| body["open"] == true) {
@@ -31,7 +33,7 @@ pub async fn run(args: StatusArgs) -> Result<Exit, CliError> {
                 "no users: any client that can reach the server has full access; see `skein user add`",
             );
         }
-        partitions::render(&json).into_iter().for_each(output::out);
+        partitions.into_iter().flat_map(partitions::render).for_each(output::out);
         crate::geo::summary(&mut admin).await.into_iter().for_each(output::out);
     }
     let working = operating::working_peers(&status);

@@ -70,12 +70,12 @@ export interface Status {
   cohorts: Cohort[];
   resharding: { from: string[][]; to: string[][]; slices: number; moved: number } | null;
   catalog: { leader: string | null; members: { host: string; votes: boolean | null }[] };
-  /** Only if some table is partitioned. */
-  partitions?: {
-    largest: (NamedRow & { cohort: number; rows: number })[];
-    countedAt: number | null;
-    busiest: (NamedRow & { cohort: number; reads: number; writes: number })[];
-  } | null;
+}
+
+export interface Partitions {
+  largest: (NamedRow & { cohort: number; rows: number })[];
+  countedAt: number | null;
+  busiest: (NamedRow & { cohort: number; reads: number; writes: number })[];
 }
 
 export interface Peer {

@@ -1,11 +1,12 @@
-//! The largest and the busiest partitions, for the status.
+//! `GET /admin/partitions`: the largest and the busiest partitions.
 //!
-//! The busiest come from the peers' samples. For the largest, a status request starts a throttled
-//! scan of the partitioned tables' keys, whose result serves later requests too. Nothing runs while
-//! nobody asks.
+//! The busiest come from the peers' samples. For the largest, a request starts a throttled scan of
+//! the partitioned tables' keys, whose result serves later requests too. Nothing runs while nobody
+//! asks, which is why the lists are not part of the frequently polled status.
 
 use super::estimate;
-use super::stats::{put_key, table_name};
+use super::keys::{KeyFilter, Sighting};
+use super::stats::table_name;
 use crate::relay::{self, PeerRequest};
 use bytes::Bytes;
 use serde_json::{Value, json};
@@ -21,7 +22,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 /// The number of partitions in each list.
 const LISTED: usize = 10;
-/// How long a count runs before it pauses, which is also how long the status waits for it.
+/// How long a count runs before it pauses, which is also how long a request waits for it.
 const BURST: Duration = Duration::from_millis(250);
 /// The pause after a burst, as a multiple of its length. It limits counting to 5 % of the time.
 const PAUSE_FACTOR: u32 = 19;
@@ -123,40 +124,45 @@ pub(crate) fn busiest_here(view: &View<'_>) -> Load {
     Load { rows, ..Load::default() }
 }
 
-/// The field `partitions` of the status, or `None` if no table is partitioned.
-pub(crate) async fn describe(view: &View<'_>) -> HttpResult<Option<Value>> {
+/// Both lists, or `null` if no table is partitioned.
+pub(crate) async fn describe(view: &View<'_>) -> HttpResult<Value> {
     let schema = view.schema();
     if !schema.tables().any(|(_, table)| table.id.separator().is_some()) {
-        return Ok(None);
+        return Ok(Value::Null);
     }
     let census = view.shared::<PartitionCensus>()?.latest(view.cell()?);
     let (counted, loads) =
         tokio::join!(census, relay::ask_all::<Load>(view, &PeerRequest::BusiestPartitions));
     let mut load = Load::default();
     loads?.0.into_iter().for_each(|of_peer| load.merge(of_peer));
-    let named = |mut item: Value, partition: &SeenRow| {
+    let (largest, time) = counted.unzip();
+    let sampled = Sighting::sampled(view);
+    let in_count = time.map_or(sampled, Sighting::since);
+    let keys = KeyFilter::load(view, Some(sampled.earliest.min(in_count.earliest))).await?;
+    let named = |mut item: Value, partition: &SeenRow, seen: Sighting| {
         item["table"] = table_name(view, partition.table).into();
-        put_key(view, &mut item, partition);
+        keys.put_key(view, &mut item, partition, seen);
         item
     };
     let busiest = load.rows.iter().take(LISTED).map(|(cohort, partition, rates)| {
         named(
             json!({ "cohort": cohort, "reads": estimate(rates.reads), "writes": estimate(rates.writes) }),
             partition,
+            sampled,
         )
     });
-    let (largest, time) = counted.unzip();
     let atlas = view.catalog().shown_atlas();
     let largest = largest.unwrap_or_default().0.into_iter().filter(|(_, table, _)| schema.has(*table));
     let largest = largest.map(|(rows, table, key)| {
         named(
             json!({ "cohort": atlas.cohort_for(row_hash(table, &key)), "rows": rows }),
             &SeenRow::new(table, &key),
+            in_count,
         )
     });
-    Ok(Some(json!({
+    Ok(json!({
         "largest": Value::from_iter(largest),
         "countedAt": time.map(|time| time.0),
         "busiest": Value::from_iter(busiest),
-    })))
+    }))
 }

@@ -1,17 +1,16 @@
 //! `GET /admin/stats`: metrics (grouped by category), hot rows and slow requests, as JSON.
 
 use super::external::ExternalStats;
+use super::keys::{KeyFilter, Sighting};
 use super::{ask_some, chosen, estimate};
 use crate::monitor::samples::Samples;
 use crate::relay::{self, PeerRequest};
-use base64::Engine as _;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
-use skein_api::load::{Load, SeenRow};
+use skein_api::load::Load;
 use skein_api::metrics::metric_names;
 use skein_cell::Cell;
-use skein_model::TableId;
-use skein_model::access::{Action, TableRef};
+use skein_model::{TableId, TxClock};
 use skein_server::View;
 use skein_server::http::params::parameters;
 use skein_server::http::problem::{HttpResult, Problem};
@@ -120,11 +119,16 @@ pub(crate) async fn get(view: &View<'_>, query: Option<&str>) -> HttpResult<Valu
     }
     all.slow.sort_by_key(|request| std::cmp::Reverse(request.time));
     all.slow.truncate(SLOW_REQUESTS_MAX);
+    let sampled = Sighting::sampled(view);
+    let shows_hot = categories.iter().any(|name| name == "hot") && !all.load.rows.is_empty();
+    let sightings = all.slow.iter().map(sighting).chain(shows_hot.then_some(sampled));
+    let earliest = sightings.map(|seen| seen.earliest).min();
+    let keys = KeyFilter::load(view, earliest).await?;
     for name in categories {
         response[name.as_str()] = match name.as_str() {
             "cohorts" => cohorts(view, &all.load),
-            "hot" => hot(view, &all.load),
-            "slow" => all.slow.iter().map(|request| slow(view, request)).collect(),
+            "hot" => hot(view, &all.load, &keys, sampled),
+            "slow" => all.slow.iter().map(|request| slow(view, request, &keys)).collect(),
             _ => all.plain.remove(&name).unwrap_or_default(),
         };
     }
@@ -139,48 +143,37 @@ fn cohorts(view: &View<'_>, load: &Load) -> Value {
     (0..view.catalog().shown_atlas().cohorts.len()).map(item).collect()
 }
 
-fn hot(view: &View<'_>, load: &Load) -> Value {
+fn hot(view: &View<'_>, load: &Load, keys: &KeyFilter, seen: Sighting) -> Value {
     let total: f64 = load.cohorts.values().map(|rates| rates.total()).sum();
     let items = load.rows.iter().map(|(cohort, row, rates)| {
         let mut item = json!({
             "cohort": cohort, "table": table_name(view, row.table), "reads": estimate(rates.reads),
             "writes": estimate(rates.writes), "share": estimate(rates.total() / total),
         });
-        put_key(view, &mut item, row);
+        keys.put_key(view, &mut item, row, seen);
         item
     });
     items.collect()
 }
 
-fn slow(view: &View<'_>, request: &SlowRequest) -> Value {
+fn sighting(request: &SlowRequest) -> Sighting {
+    // The extra second allows for a cohort whose clock is behind this peer's.
+    let began = request.time.saturating_sub(((request.seconds + 1.0) * 1e6) as u64);
+    Sighting { earliest: TxClock(began), latest: TxClock(request.time) }
+}
+
+fn slow(view: &View<'_>, request: &SlowRequest, keys: &KeyFilter) -> Value {
     let mut item = json!(request);
     if let Some(members) = item.as_object_mut() {
         members.remove("row");
     }
     item["table"] = request.table.map(|table| table_name(view, table)).into();
     if let Some(row) = &request.row {
-        put_key(view, &mut item, row);
+        keys.put_key(view, &mut item, row, sighting(request));
     }
     item
 }
 
 pub(super) fn table_name(view: &View<'_>, table: TableId) -> String {
     view.schema().name_of(table).map_or_else(|| table.to_string(), str::to_owned)
-}
-
-/// Adds a row's key if the user is permitted to see it in a scan.
-pub(super) fn put_key(view: &View<'_>, item: &mut Value, row: &SeenRow) {
-    let end = [&row.key[..], &[0]].concat();
-    let read = Action::Read { table: TableRef::Table(row.table), start: &row.key, end: Some(&end[..]) };
-    if view.check(&read).is_err() {
-        item["keyHidden"] = true.into();
-        return;
-    }
-    match std::str::from_utf8(&row.key) {
-        Ok(key) => item["key"] = key.into(),
-        Err(_) => item["keyBase64"] = base64::engine::general_purpose::STANDARD.encode(&row.key).into(),
-    }
-    if row.clipped.is_some() {
-        item["keyClipped"] = true.into();
-    }
 }

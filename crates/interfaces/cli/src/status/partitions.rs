@@ -1,14 +1,12 @@
 //! The largest and the busiest partitions in `skein status`.
 
 use super::row;
+use crate::client::{Call, Connection};
 use crate::output::columns;
 use crate::rows::printable;
+use http::Method;
 use serde::Deserialize;
-
-#[derive(Deserialize)]
-struct StatusBody {
-    partitions: Partitions,
-}
+use serde_json::{Map, Value};
 
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -41,9 +39,24 @@ impl Partition {
     }
 }
 
-/// Formats each list that the JSON of a status has.
-pub(super) fn render(json: &str) -> Vec<String> {
-    let Ok(StatusBody { partitions }) = serde_json::from_str(json) else { return Vec::new() };
+/// Requests the lists. Returns `None` if no table is partitioned, or if the request fails, because
+/// the rest of the status matters most in a cell that has a fault.
+pub(super) async fn fetch(admin: &mut Connection) -> Option<Value> {
+    let response = admin.call(Call::new(Method::GET, "/admin/partitions")).await.ok()?;
+    serde_json::from_slice(&response.body).ok().filter(|lists: &Value| lists["largest"].is_array())
+}
+
+/// Adds the field `partitions` to the JSON text of a status.
+pub(super) fn add_to_status(json: String, partitions: Option<Value>) -> String {
+    let Some(partitions) = partitions else { return json };
+    let Ok(mut status) = serde_json::from_str::<Map<String, Value>>(&json) else { return json };
+    status.insert("partitions".to_owned(), partitions);
+    Value::Object(status).to_string()
+}
+
+/// Formats each list that is not empty.
+pub(super) fn render(partitions: Value) -> Vec<String> {
+    let Ok(partitions) = Partitions::deserialize(partitions) else { return Vec::new() };
     let mut largest = vec![Vec::from(row(["LARGEST PARTITION", "TABLE", "COHORT", "ROWS"]))];
     largest.extend(partitions.largest.iter().map(|it| it.line([it.rows.to_string()])));
     let mut busiest = vec![Vec::from(row(["BUSIEST PARTITION", "TABLE", "COHORT", "READS/S", "WRITES/S"]))];

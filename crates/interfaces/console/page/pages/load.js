@@ -1,6 +1,6 @@
 // Hot rows, large and busy partitions, and slow requests.
 
-/** @import { Load, NamedRow, Page, Series, SlowRequest, Status, Visit } from "../types.js" */
+/** @import { Load, NamedRow, Page, Partitions, Series, SlowRequest, Visit } from "../types.js" */
 import * as api from "../api.js";
 import { chart } from "../chart.js";
 import * as format from "../format.js";
@@ -25,7 +25,7 @@ function rowName({ table, key, keyBase64, keyHidden, keyClipped }, isPartition) 
     : html`<a href=${ui.link("rows", { table, prefix: key })} data-step>${name}</a>`;
 }
 
-/** @param {NonNullable<Status["partitions"]>} partitions */
+/** @param {Partitions} partitions */
 function partitionCards({ largest, countedAt, busiest }) {
   /** @param {NamedRow & {cohort: number}} partition @param {number[]} figures */
   const line = (partition, figures) =>
@@ -94,7 +94,7 @@ function slowEntry(request) {
   </li>`;
 }
 
-/** @param {Visit} visit @returns {Page<[Load, Series, Status]>} */
+/** @param {Visit} visit @returns {Page<[Load, Series, Partitions | null]>} */
 export function open(visit) {
   /** The lists that show all their entries. */
   const opened = new Set();
@@ -120,9 +120,9 @@ export function open(visit) {
       Promise.all([
         api.get("admin/stats?of=hot,cohorts,slow&host=all"),
         api.get("admin/series?of=cohort&host=all"),
-        api.status(),
+        api.get("admin/partitions"),
       ]),
-    view([load, series, { partitions }]) {
+    view([load, series, partitions]) {
       /** @param {Series["series"][number]} line */
       const total = ({ values }) => values.reduce((/** @type {number} */ sum, it) => sum + (it ?? 0), 0);
       const busiest = series.series

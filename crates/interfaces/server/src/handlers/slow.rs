@@ -5,7 +5,6 @@ use crate::http::params::{Place, RawParams, decoded, key_bytes};
 use crate::http::route::{Label, Port, Verb};
 use crate::state::State;
 use crate::state::monitor::slow::{SlowRequest, explain_phases};
-use crate::state::monitor::wall_micros;
 use crate::state::routes::{RowPath, Target};
 use http::request::Parts;
 use http::{HeaderValue, StatusCode};
@@ -62,7 +61,7 @@ pub(crate) fn note(state: &State, Ended { port, parts, id, label, status, took, 
     {
         let (phases, why) = explain_phases(&phases, view.disk_delay());
         view.monitor().slow.push(SlowRequest {
-            time: wall_micros(),
+            time: state.now().0,
             host: view.host(),
             request_id: id.to_str().unwrap_or_default().to_owned(),
             method: parts.method.as_str().chars().take(16).collect(),

@@ -152,8 +152,7 @@ fn keys_show_only_to_users_that_may_read_them() {
         assert_eq!(connection.reply_to("PUT").unwrap().status, 200);
     }
     let stats = |token: &str| cell.admin(token, "GET", "/admin/stats?of=hot,slow", "").json();
-    let busiest =
-        |token: &str| cell.admin(token, "GET", "/admin/status", "").json()["partitions"]["busiest"][0].take();
+    let busiest = |token: &str| cell.admin(token, "GET", "/admin/partitions", "").json()["busiest"][0].take();
     within(|| {
         for zone in ["eu", "us"] {
             cell.data(&cell.root, "GET", &format!("/orders/{zone}:secret"), "");
@@ -185,4 +184,11 @@ fn keys_show_only_to_users_that_may_read_them() {
     assert!(plain.contains("slow request") && !plain.contains("secret"), "{plain}");
     let later: Value = log(&cell.root, &format!("?after={}", all[0]["time"]));
     assert_eq!(later[0], all[1]);
+
+    // Neither a later grant nor an erasure leaves a key in view.
+    let latecomer = stats(&cell.user("latecomer", "observe; read orders"));
+    assert_eq!(latecomer["slow"].to_string().matches("keyHidden").count(), 2, "{latecomer}");
+    assert_eq!(cell.admin(&cell.root, "POST", "/admin/erasures?tables=orders&prefix=eu:", "").status, 202);
+    let erased = stats(&cell.root).to_string();
+    assert!(erased.contains("us:secret") && !erased.contains("eu:secret"), "{erased}");
 }

@@ -120,11 +120,14 @@ fn a_client_may_anchor_its_transaction_in_any_cohort() {
 }
 
 #[test]
-fn the_status_lists_the_largest_partitions() {
+fn the_largest_partitions_are_counted_only_on_request() {
     let cell = Tenants::start(2);
+    let partitions =
+        || crate::support::wire::ask(&cell.server.admin, "GET", "/admin/partitions", &[], b"").json();
+    let status = || serde_json::from_str::<serde_json::Value>(&cell.succeed(&["status", "--json"])).unwrap();
     cell.put("parted", &[("a/1", 1), ("b", 1), ("b/1", 1), ("b/2", 1), ("b/3/4", 1), ("c/1", 1), ("c/2", 1)]);
     let largest = within(|| {
-        let largest = cell.server.status()["partitions"]["largest"].as_array()?.clone();
+        let largest = partitions()["largest"].as_array()?.clone();
         (!largest.is_empty()).then_some(largest)
     });
     let sizes =
@@ -133,6 +136,9 @@ fn the_status_lists_the_largest_partitions() {
     let text = cell.succeed(&["status"]);
     let first = text.lines().skip_while(|line| !line.starts_with("LARGEST PARTITION")).nth(1);
     assert!(first.is_some_and(|line| line.starts_with("b/ ") && line.ends_with(" 3")), "{text}");
-    cell.succeed(&["table", "drop", "parted", "--yes"]);
+    assert_eq!(status()["partitions"]["largest"][0]["key"], "b/");
     assert_eq!(cell.server.status().get("partitions"), None);
+    assert!(!cell.command(&["status", "--check"]).1.contains("PARTITION"));
+    cell.succeed(&["table", "drop", "parted", "--yes"]);
+    assert!(partitions().is_null() && status().get("partitions").is_none());
 }

@@ -21,7 +21,7 @@ fn needed(path: &str, method: &str) -> Option<&'static [&'static str]> {
         | "/admin/recovery" => &["operate"],
         "/admin/backups" | "/admin/backup-schedule" if reads => &["observe", "backup"],
         "/admin/backups" | "/admin/backup-schedule" => &["backup"],
-        "/admin/status" | "/admin/clock" => &["observe", "operate"],
+        "/admin/status" | "/admin/partitions" | "/admin/clock" => &["observe", "operate"],
         "/metrics" | "/admin/stats" | "/admin/series" => &["observe"],
         "/admin/log" | "/admin/query" | "/admin/jobs" => &["observe"],
         "/admin/facts/{fact}" | "/admin/atlas/plan" | "/admin/atlas/cancel" => &["operate"],
@@ -47,7 +47,7 @@ fn needed(path: &str, method: &str) -> Option<&'static [&'static str]> {
         | "/admin/tables/{table}/reclaim" => &["schema"],
         "/admin/erasures" | "/admin/erasures/{erasure}" => &["schema"],
         "/admin/access" | "/admin/access/tokens" | "/admin/audit" => &["access"],
-        "/flock/groups/{group}/link" => &["copy shop"],
+        "/flock/groups/{group}/link" | "/flock/groups/{group}/events" => &["copy shop"],
         "/admin/groups/{group}" | "/admin/groups/{group}/plan" if !reads => &["access"],
         "/admin/groups/{group}/check"
         | "/admin/groups/{group}/sums"

@@ -10,4 +10,5 @@ mod data;
 mod faults;
 mod links;
 mod peers;
+mod timestamps;
 mod world;

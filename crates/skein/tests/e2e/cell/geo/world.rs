@@ -274,6 +274,16 @@ fn relay(from: &str, to: &str, target: &str, network: &Arc<Mutex<Network>>) -> S
 /// Starts a stub server and returns its address. The callback receives each request's first line
 /// and headers, and returns a status and a body.
 pub fn stub(response: impl Fn(&str, &[(&str, &str)]) -> (u16, String) + Send + Sync + 'static) -> String {
+    stub_with_headers(move |line, headers| {
+        let (status, body) = response(line, headers);
+        (status, String::new(), body)
+    })
+}
+
+/// Like [`stub`], but the response also has header lines, each of which ends with CR LF.
+pub fn stub_with_headers(
+    response: impl Fn(&str, &[(&str, &str)]) -> (u16, String, String) + Send + Sync + 'static,
+) -> String {
     let (listener, response) = (TcpListener::bind("127.0.0.1:0").unwrap(), Arc::new(response));
     let addr = listener.local_addr().unwrap().to_string();
     let serve = move |socket: TcpStream| -> Option<()> {
@@ -285,8 +295,9 @@ pub fn stub(response: impl Fn(&str, &[(&str, &str)]) -> (u16, String) + Send + S
             let length =
                 headers.iter().find(|it| it.0 == "content-length").map_or(0, |it| it.1.parse().unwrap());
             reader.read_exact(&mut vec![0; length]).ok()?;
-            let (status, body) = response(head.first()?, &headers);
-            write!(&socket, "HTTP/1.1 {status} Stub\r\ncontent-length: {}\r\n\r\n{body}", body.len()).ok()?;
+            let (status, more, body) = response(head.first()?, &headers);
+            write!(&socket, "HTTP/1.1 {status} Stub\r\n{more}content-length: {}\r\n\r\n{body}", body.len())
+                .ok()?;
         }
     };
     std::thread::spawn(move || {

@@ -22,7 +22,7 @@ use skein_cli::units::{CopyRate, Span, date_and_time};
 use skein_model::schedule::Keep;
 use skein_model::system_tables::{
     APP_CHANGED_VALUES, APP_CODE, APP_EVENTS, APP_RUN_EXPIRY, APP_RUNS, CATALOG_HISTORY, CATALOG_KEYS,
-    DEAD_LETTERS, IDEMPOTENCY_RECORDS, OUTCOMES, STAGED_WRITES,
+    DEAD_LETTERS, ERASURES, IDEMPOTENCY_RECORDS, OUTCOMES, STAGED_WRITES,
 };
 use skein_model::{Schema, TableId, TxClock, locked};
 use std::os::unix::fs::MetadataExt;
@@ -297,6 +297,7 @@ pub fn name_of(schema: &Schema, table: TableId) -> String {
         DEAD_LETTERS => "/dead-events".to_owned(),
         APP_CODE => "/apps".to_owned(),
         APP_CHANGED_VALUES => "/changed-values".to_owned(),
+        ERASURES => "/erasures".to_owned(),
         IDEMPOTENCY_RECORDS => "/idempotency-records".to_owned(),
         OUTCOMES => "/tx-status".to_owned(),
         _ => schema.name_of(table).map_or_else(|| table.to_string(), str::to_owned),

@@ -16,7 +16,7 @@ use skein_model::apps::APP_TABLES;
 use skein_model::ranges::PendingRange;
 use skein_model::system_tables::IDEMPOTENCY_RECORDS;
 use skein_model::system_tables::{
-    BACKUPS, CATALOG_HISTORY, CATALOG_KEYS, OUTCOMES, RANGES, REPLICATED_TOMBSTONES,
+    BACKUPS, CATALOG_HISTORY, CATALOG_KEYS, ERASURES, OUTCOMES, RANGES, REPLICATED_TOMBSTONES,
 };
 use skein_model::{
     Attachment, CellVersion, Expect, Marker, Pick, RangeAction, RangeOp, RowOp, Slice, TableId, TxClock,
@@ -219,6 +219,9 @@ impl CellSource {
         let tables: BTreeSet<TableId> =
             state.schema.tables().map(|(_, table)| table.id).chain(stored).collect();
         let is_backed_up = |id: TableId| !id.is_reserved() && state.schema.is_backed_up(id);
+        let has_groups = state.geo.version != 0 || !state.geo.former.is_empty();
+        // Without these records, a restored cell would repeat its group's erasures on later rows.
+        let erasures = (has_groups && state.has(CellVersion::V0_10)).then_some(ERASURES);
         let mut discarded_until = TxClock::ZERO;
         if !state.geo.groups.is_empty() {
             for table in
@@ -240,9 +243,8 @@ impl CellSource {
                 .into_iter()
                 .filter(|id| is_backed_up(id.owner_of_chunks().unwrap_or(*id)))
                 .chain(APP_TABLES.into_iter().filter(|_| state.apps.version != 0))
-                .chain(
-                    (state.geo.version != 0 || !state.geo.former.is_empty()).then_some(IDEMPOTENCY_RECORDS),
-                )
+                .chain(has_groups.then_some(IDEMPOTENCY_RECORDS))
+                .chain(erasures)
                 .collect::<BTreeSet<_>>()
                 .into_iter()
                 .collect(),

@@ -7,7 +7,7 @@ use crate::reader::TableReader;
 use crate::source::{Cut, Settings};
 use crate::{BackupError, BackupId, Coverage, Manifest, Repository, TableBackup, Timeline};
 use skein_model::apps::APP_TABLES;
-use skein_model::system_tables::IDEMPOTENCY_RECORDS;
+use skein_model::system_tables::{ERASURES, IDEMPOTENCY_RECORDS};
 use skein_model::{KeyRange, Schema, TableId, TxClock};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -124,7 +124,9 @@ impl Snapshot {
     /// The tables in ascending order, including app and chunk tables.
     pub fn tables(&self) -> Vec<TableId> {
         let exists = |table: &&TableBackup| {
-            (!table.id.is_reserved() || APP_TABLES.contains(&table.id) || table.id == IDEMPOTENCY_RECORDS)
+            (!table.id.is_reserved()
+                || APP_TABLES.contains(&table.id)
+                || [IDEMPOTENCY_RECORDS, ERASURES].contains(&table.id))
                 && table.dropped.is_none_or(|dropped| self.at < dropped)
                 && !self.is_in_gap(table.id)
         };

@@ -2,6 +2,8 @@
 
 use crate::world::{CARTS, ORDERS, World, eventually, put, rows, soon};
 use bytes::Bytes;
+use skein_catalog::Command;
+use skein_catalog::geo::state::GeoChange;
 use skein_cell::{ScanRequest, ScanWindow};
 use skein_geo::Geo;
 use skein_model::erasure::{Erasure, ErasureStatus};
@@ -122,6 +124,115 @@ async fn a_restored_cell_repeats_an_erasure_and_a_new_cell_keeps_its_own_rows() 
     world.join("7d").await;
     for cell in &world.cells {
         assert_eq!(history(cell, CARTS).await, ["a/own"]);
+    }
+    world.close().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_erasure_is_unconfirmed_if_its_cell_leaves_and_rejoins_before_another_hears_of_it() {
+    let world = World::open(&[1, 1]).await;
+    let ams = &world.cells[0];
+    world.join("7d").await;
+    world.isolate_all();
+    let erasure = erase(ams, &[ORDERS]).await;
+    ams.remove_group("shop", soon()).await.unwrap();
+    world.apply("7d").await;
+    world.cut(0, 1, false);
+    world.cells.iter().for_each(|cell| cell.start_erasing());
+    eventually("the erasure ends", async || status(ams, &erasure).await.is_done).await;
+    assert_eq!(status(ams, &erasure).await.unconfirmed, ["nyc in group shop"]);
+    world.close().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_erasure_still_reaches_the_other_cells_after_a_recovery() {
+    let world = World::open(&[1, 1]).await;
+    let [ams, nyc] = [0, 1].map(|at| &world.cells[at]);
+    world.join("7d").await;
+    world.isolate_all();
+    let erasure = erase(ams, &[CARTS]).await;
+    world.mend_one_way(0, 1);
+    let change = GeoChange::RolledBack { lost: ams.now(), is_partial: true };
+    ams.change_catalog(Command::Geo { group: "shop".into(), change }, soon()).await.unwrap();
+    eventually("the recovery ends", async || {
+        Some(erasure.time) < ams.group("shop").unwrap().ranges[1].indexed_after
+    })
+    .await;
+    put(nyc, CARTS, "a/1", Some("1")).await.unwrap();
+    world.cut(0, 1, false);
+    [ams, nyc].iter().for_each(|cell| cell.start_erasing());
+    eventually("the erasure ends", async || status(ams, &erasure).await.is_done).await;
+    assert!(status(ams, &erasure).await.unconfirmed.is_empty() && history(nyc, CARTS).await.is_empty());
+    world.close().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restored_cell_passes_on_an_erasure_that_only_its_backup_has() {
+    let mut world = World::open(&[1, 1]).await;
+    for key in ["a/1", "b/1"] {
+        put(&world.cells[0], ORDERS, key, Some("1")).await.unwrap();
+    }
+    world.join("7d").await;
+    world.isolate_all();
+    let erasure = erase(&world.cells[0], &[ORDERS]).await;
+    put(&world.cells[0], ORDERS, "a/2", Some("2")).await.unwrap();
+    world.replace_with_backup(0).await;
+    assert_eq!(status(&world.cells[0], &erasure).await.unconfirmed, ["nyc in group shop"]);
+    world.join("7d").await;
+    for cell in &world.cells {
+        eventually("only the later row remains", async || history(cell, ORDERS).await == ["a/2", "b/1"])
+            .await;
+    }
+    world.close().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_new_cell_takes_no_erased_row_from_a_cell_that_has_not_heard_of_the_erasure() {
+    let mut world = World::open(&[1, 1, 1]).await;
+    let osl = world.cells.pop().unwrap();
+    put(&osl, CARTS, "a/own", Some("1")).await.unwrap();
+    world.join("7d").await;
+    world.cells.push(osl);
+    world.isolate_all();
+    let [ams, nyc, osl] = [0, 1, 2].map(|at| &world.cells[at]);
+    for key in ["a/1", "b/1"] {
+        put(nyc, CARTS, key, Some("1")).await.unwrap();
+    }
+    erase(ams, &[CARTS]).await;
+    world.apply("7d").await;
+    world.cut(0, 2, false);
+    eventually("osl hears of the erasure", async || !osl.erasures(soon()).await.unwrap().is_empty()).await;
+    world.cut(1, 2, false);
+    for cell in [osl, nyc] {
+        eventually("the rows are merged", async || history(cell, CARTS).await == ["a/own", "b/1"]).await;
+    }
+    world.close().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn two_new_cells_that_meet_first_keep_their_rows_under_the_keys_of_an_old_erasure() {
+    let mut world = World::open(&[1, 1, 1, 1]).await;
+    let new = world.cells.split_off(2);
+    world.join("7d").await;
+    erase(&world.cells[0], &[CARTS]).await;
+    eventually("nyc hears of it", async || !world.cells[1].erasures(soon()).await.unwrap().is_empty()).await;
+    for (cell, key) in new.iter().zip(["a/osl", "a/syd"]) {
+        put(cell, CARTS, key, Some("1")).await.unwrap();
+    }
+    world.cells.extend(new);
+    world.isolate_all();
+    world.cut(2, 3, false);
+    world.apply("7d").await;
+    for cell in &world.cells[2..] {
+        eventually("the merge waits", async || {
+            let links = cell.group_status("shop", soon()).await.unwrap().links;
+            links.iter().filter_map(|link| link.waits.as_ref()).any(|why| why.contains("first merge"))
+        })
+        .await;
+    }
+    world.cut(1, 2, false);
+    for cell in &world.cells[1..] {
+        eventually("the rows are merged", async || history(cell, CARTS).await == ["a/osl", "a/syd"]).await;
     }
     world.close().await;
 }

@@ -5,6 +5,7 @@ mod checks;
 mod conflicts;
 mod copies;
 mod erasures;
+mod order;
 mod ranges;
 mod replicas;
 mod restrictions;

@@ -5,8 +5,11 @@ use bytes::Bytes;
 use skein_cell::{RequestError, ScanRequest, ScanWindow};
 use skein_geo::{CopiesWanted, Geo};
 use skein_model::ranges::{StagedWrite, StagingId};
-use skein_model::{Expect, KeyRange, Pick, RangeAction, RangeOp, RowOp, TableId, TxClock, WriteOp};
+use skein_model::{
+    Attachment, Expect, KeyRange, Pick, RangeAction, RangeOp, RowOp, TableId, Transaction, TxClock, WriteOp,
+};
 use std::assert_matches;
+use std::time::Duration;
 
 fn range(table: TableId, prefix: &str, action: RangeAction) -> RowOp {
     RangeOp::new(table, KeyRange::of_prefix(prefix.as_bytes()), action).row_op()
@@ -73,6 +76,50 @@ async fn a_rewind_of_rows_that_all_cells_write_loses_against_a_later_write() {
         eventually("the later write wins", async || rows(cell, CARTS).await == expected).await;
     }
     assert_eq!(ams.group_conflicts("shop", None).await.unwrap().entries.len(), 1);
+    world.close().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_staged_write_loses_a_tie_against_a_row_from_before_the_group() {
+    let world = World::open(&[1, 1]).await;
+    let at = usize::from(world.cells[0].home().site < world.cells[1].home().site);
+    let (winner, loser) = (&world.cells[at], &world.cells[1 - at]);
+    for cell in &world.cells {
+        cell.admin()
+            .put_schema("table orders { id: 1; }; table carts { id: 2; };", None, soon())
+            .await
+            .unwrap();
+    }
+    // The winner's clock is ahead, so it joins at a later timestamp than the other cell's writes.
+    let (_, cohort) = winner.monitor().replicas().remove(0);
+    cohort.raise_to(TxClock(winner.now().0 + 200_000_000), Duration::ZERO, soon()).await.unwrap();
+    world.limit_intervals_to(2);
+    world.isolate_all();
+    world.mend_one_way(at, 1 - at);
+    world.apply("7d").await;
+    eventually("the first copy is complete", async || {
+        let status = winner.group_status("shop", soon()).await.unwrap();
+        status.links[0].consistent && status.links[0].complete_until.is_some()
+    })
+    .await;
+    world.isolate_all();
+    let time = world::write(loser, ["a", "b", "c"].map(|key| update(CARTS, key, "1")).into()).await.unwrap();
+    let ops = vec![RowOp {
+        attached: vec![Attachment::Backdated(time)],
+        fence: u64::MAX,
+        ..update(CARTS, "b", "2")
+    }];
+    let tx = Transaction {
+        id: winner.draw_tx_id(&ops),
+        id_from_client: false,
+        condition: None,
+        author: None,
+        ops,
+    };
+    assert_eq!(cohort.write(tx, false, soon()).await.unwrap().committed(), Some(time));
+    world.mend_one_way(at, 1 - at);
+    eventually("the transaction arrives", async || rows(winner, CARTS).await.len() == 3).await;
+    assert_eq!(rows(winner, CARTS).await[1], ("b".into(), "2".into()));
     world.close().await;
 }
 

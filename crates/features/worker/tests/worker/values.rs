@@ -34,7 +34,7 @@ fn a_number_that_is_passed_on_keeps_its_spelling() {
     let changed = stored.replace(r#""n":1.0"#, r#""n":2"#);
     for (target, value, expected) in [
         ("k", "(row.n++, row)", &changed[..]),
-        ("k", "{ ...JSON.parse(JSON.stringify(row)), n: 2 }", &changed),
+        ("k", "{ ...structuredClone(row), n: 2 }", &changed),
         ("other", "{ ...row, n: 2 }", &changed),
         ("other", "{ inner: row.b.slice(2), a: 19.9 }", r#"{"inner":[{"c":1e3}],"a":19.9}"#),
         ("k", "{ a: 19.5, b: [1, 0], n: '1' }", r#"{"a":19.5,"b":[1.0,0],"n":"1"}"#),

@@ -1,32 +1,30 @@
 -- For wrk. Arguments: a kind of request, the number of rooms, and a seed. Each room is a partition.
--- A booking has state, and wrk has state only for each thread, so it needs a thread per connection.
-local threads, rooms, kind, room, commit = {}, 1, nil, nil, nil
+-- wrk has no state per connection, so each response queues its booking's next request for any
+-- connection to send.
+local threads, rooms, kind, queue = {}, 1, nil, {}
 local function draw() return math.random(rooms) .. "/" end
 local function batch(ops) return wrk.format("POST", "/batch-write", nil, "[" .. table.concat(ops, ",") .. "]") end
 local function put(key) return string.format('{"table":"bookings","op":"put","key":"%s","value":{"guest":"bo"}}', key) end
+local function scan(room) return wrk.format("GET", "/bookings?reverse&limit=20&prefix=" .. room) end
 local kinds = {
   page = function() return wrk.format("GET", "/bookings?limit=20&prefix=" .. draw()) end,
   count = function() return wrk.format("GET", "/bookings?count&prefix=" .. draw()) end,
   batch = function() local prefix = draw(); return batch({ put(prefix .. "000000001"), put(prefix .. "000000002") }) end,
-  booking = function()
-    room = room or draw()
-    return commit or wrk.format("GET", "/bookings?reverse&limit=20&prefix=" .. room)
-  end,
+  booking = function() return table.remove(queue, 1) or scan(draw()) end,
 }
 
 -- After the scan, commits the room's next slot. After a conflict, scans the same room again.
 local function book(status, headers, body)
-  if commit then
-    commit = nil
-    if status == 200 then finished, room = finished + 1, nil
-    elseif status == 409 or status == 412 then conflicts = conflicts + 1 end
+  if status == 409 or status == 412 then
+    conflicts, queue[#queue + 1] = conflicts + 1, scan(body:match('"(%d+/)'))
+  elseif status == 200 and body == "" then
+    finished = finished + 1
   elseif status == 200 then
-    local slots, time = {}, nil
-    for slot in body:gmatch('"key":"%d+/(%d+)"') do slots[#slots + 1] = slot end
-    for name, value in pairs(headers) do time = name:lower() == "read-txclock" and value or time end
-    commit = batch({
-      string.format('{"table":"bookings","op":"hold","prefix":"%s","key":"%s%s","conditionTxClock":%s}', room, room, slots[20], time),
-      string.format('{"table":"bookings","op":"create","key":"%s%09d","value":{"guest":"ann"}}', room, slots[1] + 1),
+    local room, newest = body:match('"key":"(%d+/)(%d+)"')
+    queue[#queue + 1] = batch({
+      string.format('{"table":"bookings","op":"hold","prefix":"%s","key":"%s%09d","conditionTxClock":%s}',
+        room, room, newest - 19, headers["read-txclock"]),
+      string.format('{"table":"bookings","op":"create","key":"%s%09d","value":{"guest":"ann"}}', room, newest + 1),
       string.format('{"table":"totals","op":"add","key":"%s","by":1}', room),
     })
   end

@@ -4,15 +4,27 @@
 // The "spellings" of a value are its shape with only those numbers left, each as its text. An
 // object carries them under a symbol, which a spread copies along with the fields.
 
-const { ExactNumber, RETAINED, isContainer, parse } = import.meta.prelude.library("json")
+/** @typedef {string | { [name: string]: Spellings } | undefined} Spellings */
 
-/** A reviver for `JSON.parse` that returns the spellings of a text, or undefined. */
+/** @type {typeof import("../../../../../clients/js/src/json.js")} */
+const { ExactNumber, RETAINED, isContainer, parse } = /** @type {any} */ (import.meta).prelude.library("json")
+
+/**
+ * A reviver for `JSON.parse` that returns the spellings of a text, or undefined.
+ * @param {string} _
+ * @param {unknown} value
+ * @param {{ source?: string }} context
+ */
 export function reviveSpellings(_, value, context) {
   if (typeof value === "number") return String(value) === context.source ? undefined : context.source
   return typeof value === "object" && value !== null && Object.keys(value).length > 0 ? value : undefined
 }
 
-/** Gives a parsed value and the objects within it their spellings. */
+/**
+ * Gives a parsed value and the objects within it their spellings.
+ * @param {any} value
+ * @param {Spellings} spellings
+ */
 export function attach(value, spellings) {
   if (typeof spellings !== "object") return
   value[RETAINED] = spellings
@@ -22,15 +34,20 @@ export function attach(value, spellings) {
 /**
  * Returns a value in which the unchanged numbers are spelled as they were read. `candidates` are
  * the spellings of the values that were read at this place.
+ * @param {any} value
+ * @param {Spellings[]} candidates
+ * @param {Set<object>} ancestors
+ * @returns {unknown}
  */
 export function respell(value, candidates, ancestors = new Set()) {
   if (typeof value === "number") {
     const text = candidates.find(it => typeof it === "string" && Object.is(parse(it), value))
-    return text === undefined ? value : new ExactNumber(text)
+    return typeof text === "string" ? new ExactNumber(text) : value
   }
   if (typeof value !== "object" || !isContainer(value) || ancestors.has(value)) return value
   if (typeof value.toJSON === "function") return value
   const known = [...new Set([value[RETAINED], ...candidates])].filter(it => typeof it === "object")
+  /** @type {any} */
   let copy
   ancestors.add(value)
   for (const name of Object.keys(value)) {

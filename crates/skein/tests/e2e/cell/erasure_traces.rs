@@ -14,9 +14,13 @@ fn erased_keys_leave_the_bounds_of_earlier_operations_and_the_states_of_index_bu
     let peer = ground.start_with(HOSTS[0], None, &[&FLAGS[..], &["--solo"]].concat());
     peer.command(&["table", "create", "users", "--index", "city"]);
     let [deleted, rewound, duplicate, kept] = [1, 2, 3, 4].map(token);
-    let put = |key: &str, email: &str| {
-        written(&peer.put(&format!("/users?key={key}"), &json!({"city": "Oslo", "email": email}).to_string()))
-    };
+    let put =
+        |key: &str, email: &str| {
+            written(&peer.put(
+                &format!("/table/users?key={key}"),
+                &json!({"city": "Oslo", "email": email}).to_string(),
+            ))
+        };
     let first = put("other/1", "ann");
     put(&format!("acme/{rewound}/1"), "bob");
     peer.command(&["rewind", "users", "--at", &first.to_string(), "--prefix", &format!("acme/{rewound}/")]);

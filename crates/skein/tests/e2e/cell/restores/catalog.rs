@@ -95,12 +95,12 @@ fn a_restore_fails_if_the_catalog_has_forgotten_later_changes() {
 #[test]
 fn the_first_backup_after_a_forced_recovery_does_not_build_on_earlier_ones() {
     let ground = Ground::new();
-    let mut peers = start_all(&HOSTS[..2], |host, hail| ground.start(host, hail));
+    let mut peers = start_all(&HOSTS, |host, hail| ground.start(host, hail));
     let target = path(&ground, "backups");
     replicate(&peers, 1);
     peers[0].load(100);
     back_up(&peers[0], &[&target]);
-    peers.pop().unwrap().server.kill();
+    peers.drain(1..).for_each(|peer| peer.server.kill());
     let recover = ["recover", "--yes", "--url", &peers[0].server.admin_url()];
     within(|| {
         (run(&recover).status.success() && peers[0].ask("PUT", "/table/2?key=a", &[], "1").status == 200)

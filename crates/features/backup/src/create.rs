@@ -90,8 +90,8 @@ impl Job<'_> {
     }
 
     /// Like [`Job::run`], but fails with [`BackupError::Emptied`] if the target is empty even
-    /// though an earlier call wrote to the same address. Setting `full` overrides this check. The cell
-    /// remembers the target and its `key_file` as a [`ManualTarget`](crate::ManualTarget).
+    /// though an earlier call wrote to the same address. Setting `full` overrides this check.
+    /// The cell remembers the target and its `key_file` as a [`ManualTarget`](crate::ManualTarget).
     pub async fn run_unless_emptied(
         &self,
         full: bool,

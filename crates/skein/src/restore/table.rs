@@ -96,7 +96,7 @@ struct TableCopy<'a> {
 }
 
 impl TableCopy<'_> {
-    /// Replaces the key range, or else the whole table. Returns the number of rows that it then has.
+    /// Replaces the key range, or else the whole table. Returns the number of restored rows.
     async fn send(&self, only_range: bool, changes: &mut Changes<'_>) -> Result<u64, CliError> {
         let KeyRange { mut start, end } = if only_range { self.keys.clone() } else { KeyRange::ALL };
         let nothing_at = |key: &Bytes| Replacement {

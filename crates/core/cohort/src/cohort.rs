@@ -57,6 +57,8 @@ pub(crate) struct Inner {
     waiting_max: usize,
     queue_max: Duration,
     relocating: AtomicBool,
+    /// See [`CohortOptions::is_importer`].
+    is_importer: bool,
     /// The number of transactions that this replica has made to finish range operations.
     own_transactions: AtomicU64,
     pub(crate) throttle: Option<Arc<dyn Throttle>>,
@@ -153,7 +155,7 @@ impl Cohort {
         has: impl FnOnce(&OwnedSlices) -> bool,
     ) -> Result<(Leadership, Rows, Observed), RequestError> {
         let observed = self.observe()?;
-        if self.inner.shared.is_whole() {
+        if self.owns_all_rows() {
             return Ok(observed);
         }
         self.check_owned(has)?;
@@ -167,7 +169,7 @@ impl Cohort {
     /// afterwards.
     pub(crate) fn check_opened(&self, has: impl FnOnce(&OwnedSlices) -> bool) -> Result<(), RequestError> {
         let shared = &self.inner.shared;
-        if shared.is_whole() || shared.leader_state().leadership().is_err() {
+        if self.owns_all_rows() || shared.leader_state().leadership().is_err() {
             return Ok(());
         }
         self.check_owned(has)
@@ -199,12 +201,19 @@ impl Cohort {
 
     /// Checks that the cohort owns the requested data, according to the applied entries.
     pub(crate) fn check_owned(&self, has: impl FnOnce(&OwnedSlices) -> bool) -> Result<(), RequestError> {
-        let shared = &self.inner.shared;
-        if shared.is_whole() {
-            return Ok(());
-        }
-        let owned = shared.owned();
-        if has(&owned) { Ok(()) } else { Err(RequestError::Moved { ambiguous: None }) }
+        let is_owned = self.owns_all_rows() || !self.awaits_import() && has(&self.inner.shared.owned());
+        if is_owned { Ok(()) } else { Err(RequestError::Moved { ambiguous: None }) }
+    }
+
+    fn owns_all_rows(&self) -> bool {
+        self.inner.shared.is_whole() && !self.inner.is_importer
+    }
+
+    /// Whether this replica of a new cohort has yet to apply the start of its first import. Its
+    /// store then looks like that of an empty cohort that owns all rows, but it must serve no read
+    /// and count no timestamp as closed.
+    fn awaits_import(&self) -> bool {
+        self.inner.is_importer && !self.inner.shared.owned().limited
     }
 
     pub(crate) fn rows_error(&self, error: skein_storage::rows::RowsError) -> RequestError {

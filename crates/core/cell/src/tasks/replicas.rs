@@ -187,10 +187,12 @@ impl PeerState {
 
     fn cohort_options(&self, group: RaftGroupId, founder: bool, drive: &Drive) -> CohortOptions {
         let (space, options) = (drive.space.clone(), &self.options);
+        let state = self.catalog_state();
         CohortOptions {
             group,
             me: self.me(),
             founder,
+            is_importer: state.resharding.iter().flat_map(|it| &it.cohorts).any(|new| new.group == group),
             log: drive.log.group(group.0),
             drives: drive.stores.clone(),
             peers: Arc::new(self.client.clone()),

@@ -55,6 +55,9 @@ impl Cohort {
     /// Closes a timestamp at or before the given clock reading, and also records it on this
     /// replica.
     fn closes_at(&self, time: TxClock, fresh: bool, asked: Instant) -> Closed {
+        if self.awaits_import() {
+            return Closed { time: TxClock::ZERO, position: 0, fresh: false };
+        }
         let shared = &self.inner.shared;
         // Read the locks before the log position, so that no write is missed. A write at or before
         // this timestamp either belongs to an undecided transaction and appears in the locks, or
@@ -81,7 +84,7 @@ impl Cohort {
     /// The latest timestamp at which a read on this replica returns the same result as on the
     /// leader. Never decreases.
     pub fn closed(&self) -> TxClock {
-        locked(&self.inner.shared.closed).time()
+        if self.awaits_import() { TxClock::ZERO } else { locked(&self.inner.shared.closed).time() }
     }
 
     /// Returns a receiver that is notified when [`Cohort::closed`] may have advanced, and when

@@ -31,6 +31,8 @@ pub struct CohortOptions {
     /// Whether this store is one of the group's initial members, whose replicas do not need a
     /// random replica ID.
     pub founder: bool,
+    /// Whether a resharding is creating the cohort, which then gets all its rows from others.
+    pub is_importer: bool,
     /// The group's log.
     pub log: GroupLog,
     /// Provides access to the row store.
@@ -159,7 +161,7 @@ impl Cohort {
             entries: metrics::counter!("skein_entries_total"),
         };
         tokio::spawn(proposer.run(receiver).boxed());
-        let CohortOptions { drives, log, waiting_max, queue_max, throttle, .. } = options;
+        let CohortOptions { drives, log, waiting_max, queue_max, throttle, is_importer, .. } = options;
         let relocating = false.into();
         let look_ups = options.look_ups;
         let inner = Inner {
@@ -173,6 +175,7 @@ impl Cohort {
             waiting_max,
             queue_max,
             relocating,
+            is_importer,
             own_transactions: 0.into(),
             throttle,
         };

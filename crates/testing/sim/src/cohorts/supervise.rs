@@ -57,6 +57,7 @@ async fn open(inner: &Arc<Inner>, group: RaftGroupId) -> Result<Cohort, String> 
         group,
         me: me(inner),
         founder: locked(&inner.board).is_founder(group.0 as usize - 1, me(inner)),
+        is_importer: false,
         log: inner.log.group(group.0),
         drives: Arc::new(machine.drives.clone()),
         peers: Arc::new(Link::new(inner)),

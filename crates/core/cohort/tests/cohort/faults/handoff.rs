@@ -434,6 +434,22 @@ fn a_seal_waits_until_a_transaction_over_several_cohorts_has_ended() {
 }
 
 #[test]
+fn a_new_cohort_serves_no_read_before_its_import() {
+    on_runtime(async {
+        let to = Machine { is_importer: true, ..Machine::new() }.start().await;
+        assert_eq!(to.close_time(soon()).await.unwrap().time, TxClock::ZERO);
+        // A leader that runs an older release closes timestamps all the same.
+        let closed = Machine::new().start().await.close_time(soon()).await.unwrap();
+        to.learn_closed(closed, tokio::time::Instant::now());
+        assert_matches!(to.read_closed(TABLE, b"row-1", closed.time), Ok(None));
+        assert_matches!(to.answers_for(Slice::ALL), Err(RequestError::Moved { .. }));
+
+        to.start_import(slice(1, 2), EXPORTER, 0, soon()).await.unwrap();
+        assert_ne!(to.close_time(soon()).await.unwrap().time, TxClock::ZERO);
+    });
+}
+
+#[test]
 fn a_chunk_or_a_tail_of_an_attempt_that_is_over_is_refused() {
     on_runtime(async {
         let (from, to) = (Machine::new().start().await, Machine::new().start().await);

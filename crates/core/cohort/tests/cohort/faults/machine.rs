@@ -103,6 +103,8 @@ pub struct Machine {
     pub checkpoint_log_bytes: u64,
     /// See [`CohortOptions::queue_max`].
     pub queue_max: Duration,
+    /// See [`CohortOptions::is_importer`].
+    pub is_importer: bool,
     /// Slows down copies, if set.
     pub throttle: Option<Arc<dyn Throttle>>,
 }
@@ -125,6 +127,7 @@ impl Machine {
             segment_bytes: 64 << 10,
             checkpoint_log_bytes: u64::MAX,
             queue_max: Duration::from_secs(60),
+            is_importer: false,
             throttle: None,
         }
     }
@@ -213,6 +216,7 @@ impl Machine {
             group: RaftGroupId::FIRST,
             me: ME,
             founder: true,
+            is_importer: self.is_importer,
             log: log.group(1),
             drives: Arc::new(OneStore(self.clone())),
             peers: Arc::new(NoPeers),

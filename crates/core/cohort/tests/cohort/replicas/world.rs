@@ -160,6 +160,7 @@ impl World {
             group: RaftGroupId::FIRST,
             me: replica(number),
             founder: number <= self.founders,
+            is_importer: false,
             log: log.group(1),
             drives: Arc::new(drives),
             peers: self.network.as_seen_by(replica(number)),

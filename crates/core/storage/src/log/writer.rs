@@ -434,8 +434,12 @@ impl Writer {
         let mut queue = lock(&self.shared.queue);
         let state = if self.opening { queue.room.state_bytes_max } else { 0 };
         queue.round_is_durable(ops, self.durable, &self.segment, self.at() + state);
-        let segment = self.segment.clone();
-        queue.last_record = Some(LastRecord { segment, at: self.last_at, sequence: self.durable });
+        // A log without groups begins a segment without a record.
+        queue.last_record = self.last_written.map(|(at, sequence)| LastRecord {
+            segment: self.segment.clone(),
+            at,
+            sequence,
+        });
         queue.unmarked = !self.ends_in_mark;
         let settled = queue.demand > 0 && queue.demand <= queue.room.ready();
         if settled {

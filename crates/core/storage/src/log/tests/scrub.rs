@@ -38,3 +38,19 @@ fn a_scrub_removes_purged_entries_from_current_spare_and_recycled_segments() {
     assert!(!has_secret(&disk));
     assert_eq!(contents(&open(&disk.crash_losing_all())), expected);
 }
+
+#[test]
+fn a_log_whose_groups_have_left_keeps_running_after_a_scrub() {
+    let disk = MemDisk::new();
+    let log = open(&disk);
+    let group = log.group(1);
+    append(&group, 1, &SECRET).unwrap();
+    wait(|done| group.forget(done)).unwrap();
+
+    log.begin_scrub().unwrap();
+    eventually("scrubbing", || log.continue_scrub().unwrap());
+    assert!(!has_secret(&disk));
+    log.check_place().unwrap();
+    append(&log.group(2), 1, b"kept").unwrap();
+    assert_eq!(contents(&open(&disk.crash_losing_all())), contents(&log));
+}

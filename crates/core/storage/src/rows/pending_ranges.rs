@@ -107,6 +107,8 @@ impl Rows {
                 && time < before
                 && slice.contains(table, key)
                 && removals.deletion(key, time, before.prev()).is_none()
+                // A resharding may copy a value, and omit its tombstone once both are erased.
+                && !removals.was_erased_by(key, time, before.prev())
             {
                 bytes += key.len() + len;
                 found.keys.push(Bytes::copy_from_slice(key));

@@ -48,6 +48,19 @@ proptest! {
 }
 
 #[test]
+fn a_range_deletion_writes_no_tombstone_for_an_erased_value() {
+    let rows = in_memory();
+    put_all(&rows, 1, &["a", "b"].map(|key| (TABLE, Bytes::from(key), Some(value(1)))));
+    put_all(&rows, 2, &[marker(TABLE, ErasedHistory::of_ranges([KeyRange::of_prefix(b"a")]))]);
+    for (time, action) in [(3, RangeAction::Delete), (5, RangeAction::Erase)] {
+        put_all(&rows, time, &[range_write(TABLE, &KeyRange::ALL, action)]);
+        let heads = rows.live_heads((TABLE, &KeyRange::ALL, Slice::ALL), TxClock(time)).unwrap();
+        assert_eq!(heads.keys, ["b"]);
+        put_all(&rows, time + 1, &[range_write(TABLE, &KeyRange::ALL, RangeAction::Finish(TxClock(time)))]);
+    }
+}
+
+#[test]
 fn an_erasure_is_forgotten_only_after_the_scrub_and_the_retention_period() {
     let rows = in_memory();
     put_all(&rows, 10, &[marker(TABLE, ErasedHistory::of_ranges([KeyRange::of_prefix(b"a")]))]);

@@ -7,6 +7,7 @@
 #![forbid(unsafe_code)]
 
 use clap::Parser;
+use skein_allocator as _;
 use skein_model::locked;
 use skein_model::planted::Bug;
 use skein_model::probe::Probe;

@@ -39,7 +39,7 @@ fn a_number_that_is_passed_on_keeps_its_spelling() {
         ("other", "{ inner: row.b.slice(2), a: 19.9 }", r#"{"inner":[{"c":1e3}],"a":19.9}"#),
         ("k", "{ a: 19.5, b: [1, 0], n: '1' }", r#"{"a":19.5,"b":[1.0,0],"n":"1"}"#),
     ] {
-        let mut worker = Worker::start(&format!(
+        let mut worker = Worker::start(format!(
             "export function f(_, db) {{
               const row = db.get('t', 'k')
               db.put('t', '{target}', {value}, {{ contentType: 'a/b' }})

@@ -3,7 +3,6 @@
 use super::writes::resolve;
 use super::{Name, Overtaken, Run, ServerClaim, State};
 use crate::batch::{Batch, Kind, RangeKind, RangeOp};
-use crate::client::Client;
 use crate::error::Error;
 use crate::ranges::key_parameters;
 use crate::rows::{Row, Table};
@@ -12,11 +11,8 @@ use skein_model::KeyRange;
 use std::collections::{BTreeMap, BTreeSet};
 use tokio::time::Instant;
 
-/// The number of concurrent requests during validation.
+/// The number of rows reread concurrently during validation.
 const LOOKS_AT_ONCE: usize = 16;
-/// The limits of one request during validation.
-const LOOK_ROWS_MAX: usize = 1000;
-const LOOK_BYTES_MAX: usize = 4 << 20;
 /// The number of range operations that the server accepts in a batch.
 const RANGES_MAX: usize = 256;
 
@@ -190,7 +186,6 @@ impl Run {
             let holds = Vec::from_iter(holds.cloned());
             (state.reads.clone(), holds, state.queries.clone(), state.snapshot().unwrap_or_default())
         };
-        let has_ranges = !self.state().holds.is_empty();
         holds.retain(|hold| hold.kind == RangeKind::Hold);
         queries.retain(|query| with_first || !query.is_first);
         for RangeOp { table, keys, .. } in holds {
@@ -204,29 +199,21 @@ impl Run {
                 return Ok(true);
             }
         }
-        let sizes = reads.values().filter_map(|row| Some(row.value.as_ref()?.bytes.len()));
-        let rows_max = (LOOK_BYTES_MAX / sizes.fold(1, usize::max)).clamp(1, LOOK_ROWS_MAX);
-        // A batch read reports no tombstones, so it misses a row that has come and gone. That is
-        // harmless only if it shows everything that the run has read, at one timestamp.
-        let is_one_request = !has_ranges && reads.len() <= rows_max;
-        let (batched, alone): (Vec<_>, Vec<_>) =
-            reads.into_iter().partition(|(_, row)| is_one_request || row.value.is_some());
-        let groups = Vec::from_iter(batched.chunks(rows_max).chain(alone.chunks(1)).map(<[_]>::to_vec));
-        let looks = groups.into_iter().map(|rows| has_any_changed(self.client.clone(), rows, self.deadline));
-        stream::iter(Vec::from_iter(looks)).buffer_unordered(LOOKS_AT_ONCE).try_any(std::future::ready).await
+        let looks = reads.into_iter().map(|(name, row)| {
+            let (client, deadline) = (self.client.clone(), self.deadline);
+            async move {
+                // Only a batch read can return a large value, without its content.
+                let now = match row.value.as_ref().and_then(|value| value.large_size()) {
+                    Some(_) => client.read_many(&[name], None, deadline).await?.remove(0),
+                    None => client.read(&name.0, &name.1, None, deadline).await?,
+                };
+                // Check for a deletion separately, because a tombstone that has been discarded
+                // leaves no timestamp to compare. A batch read reports no tombstones at all.
+                let is_gone = row.value.is_some() && now.value.is_none();
+                let is_newer = row.time < now.time && (now.value.is_some() || row.read_time < now.time);
+                Ok::<_, Error>(is_newer || is_gone)
+            }
+        });
+        stream::iter(looks).buffer_unordered(LOOKS_AT_ONCE).try_any(std::future::ready).await
     }
-}
-
-/// Reads rows again, in one request.
-async fn has_any_changed(client: Client, rows: Vec<(Name, Row)>, deadline: Instant) -> Result<bool, Error> {
-    let (names, before): (Vec<Name>, Vec<Row>) = rows.into_iter().unzip();
-    let current = match (&names[..], &before[..]) {
-        ([(table, key)], [Row { value: None, .. }]) => vec![client.read(table, key, None, deadline).await?],
-        _ => client.read_many(&names, None, deadline).await?,
-    };
-    Ok(before.iter().zip(current).any(|(row, now)| {
-        // A deletion may leave no timestamp to compare.
-        let is_gone = row.value.is_some() && now.value.is_none();
-        is_gone || row.time < now.time && (now.value.is_some() || row.read_time < now.time)
-    }))
 }

@@ -557,8 +557,8 @@ async fn operations_on_one_row_add_up() {
     // retries.
     let (ended, _) = run(|tx, table| tx.create(table, "there", json(&1).unwrap()), Some("there")).await;
     assert!(matches!(ended, Err(Error::Collision(_))), "{ended:?}");
-    // A create followed by a delete requires that the row did not exist, which only a read can
-    // establish.
+    // A create followed by a delete requires that the row did not exist, so the client reads the
+    // row if the transaction has not.
     let undo = |tx: &skein_client::Transaction, table: &Table| {
         tx.create(table, "gone", json(&1).unwrap());
         tx.delete(table, "gone");
@@ -566,8 +566,8 @@ async fn operations_on_one_row_add_up() {
     };
     let (ended, op) = run(undo, Some("gone")).await;
     assert!(ended.is_ok() && op == "update", "{ended:?} {op}");
-    let (ended, _) = run(undo, None).await;
-    assert!(matches!(ended, Err(Error::Invalid { .. })), "{ended:?}");
+    let (ended, op) = run(undo, None).await;
+    assert!(ended.is_ok() && op == "update", "{ended:?} {op}");
 }
 
 #[tokio::test]

@@ -581,6 +581,8 @@ impl Run {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("restored");
         self.cells.succeed(&["backup", "create", "backups"]);
+        // An erasure through the API would otherwise wait for the next backup to record it.
+        self.cells.succeed(&["backup", "forget", "backups"]);
         self.cells.succeed(&["restore", "backups", path.to_str().unwrap(), "--without", "users"]);
         let server = start_server(&[], &path);
         let get = |target: &str| {

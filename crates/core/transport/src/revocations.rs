@@ -12,7 +12,8 @@
 //! voters yet, and waits for a list from one of its seeds.
 //!
 //! A connected voter counts as heard, because its revocations arrive with the catalog. A peer that
-//! is connected to a majority therefore asks nobody, and one in a minority partition admits nobody.
+//! is connected to a majority therefore requests no list, and one in a minority partition admits no
+//! host.
 
 use crate::api::{Handler, PeerInfo, Revocation};
 use crate::connections::Connections;

@@ -1,8 +1,8 @@
 //! `GET /admin/partitions`: the largest and the busiest partitions.
 //!
 //! The busiest come from the peers' samples. For the largest, a request starts a throttled scan of
-//! the partitioned tables' keys, whose result serves later requests too. Nothing runs while nobody
-//! asks, which is why the lists are not part of the frequently polled status.
+//! the partitioned tables' keys, whose result serves later requests too. Nothing runs without a
+//! request, which is why the lists are not part of the frequently polled status.
 
 use super::estimate;
 use super::keys::{KeyFilter, Sighting};
